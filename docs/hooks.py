@@ -1,4 +1,6 @@
-"""MkDocs hooks that generate reference pages from the `tacit` program ($TACIT_PROGRAM, or the one on the PATH)."""
+"""MkDocs hooks that generate reference pages from the `tacit` program ($TACIT_PROGRAM, or the one
+on the PATH).
+"""
 
 import html
 import json
@@ -15,19 +17,29 @@ def tacit(*arguments):
 def command_reference(*command):
     """Returns the help of a command, followed by that of its subcommands."""
     text = tacit(*command, "--help")
-    subcommands = re.findall(r"^  (?!help)(\w+)", "".join(re.findall(r"(?is)subcommands:(.*?)(?:\n\n|$)", text)), re.MULTILINE)
+    subcommands = re.findall(
+        r"^  (?!help)(\w+)",
+        "".join(re.findall(r"(?is)subcommands:(.*?)(?:\n\n|$)", text)),
+        re.MULTILINE,
+    )
     section = f"## {' '.join(['tacit', *command])}\n\n```text\n{text}\n```\n\n"
     return section + "".join(command_reference(*command, name) for name in subcommands)
 
 
 def table(header, rows):
     rows = [[html.escape(cell, quote=False).replace("|", "&#124;") for cell in row] for row in rows]
-    return "".join(f"| {' | '.join(row)} |\n" for row in [header, ["---"] * len(header), *rows]) if rows else ""
+    return (
+        "".join(f"| {' | '.join(row)} |\n" for row in [header, ["---"] * len(header), *rows])
+        if rows
+        else ""
+    )
 
 
 def parameter_table(parameters):
-    return table(["Name", "Type", "Default", "Description"],
-                 [[f"`{p['name']}`", p["type"], p["default"], p["help"]] for p in parameters])
+    return table(
+        ["Name", "Type", "Default", "Description"],
+        [[f"`{p['name']}`", p["type"], p["default"], p["help"]] for p in parameters],
+    )
 
 
 def component_reference(kind):
@@ -36,14 +48,24 @@ def component_reference(kind):
     if kind == "keys":
         return parameter_table(entries)
     if kind == "recipes":
-        return table(["Recipe", "Use", "Description"],
-                     [[f"`{e['name']}`", "recommended" if e["recommended"] else "research", e["help"]] for e in entries])
-    return "".join(f"### {e['name']}\n\n{e['help']}.\n\n{parameter_table(e.get('parameters', []))}\n" for e in entries)
+        return table(
+            ["Recipe", "Use", "Description"],
+            [
+                [f"`{e['name']}`", "recommended" if e["recommended"] else "research", e["help"]]
+                for e in entries
+            ],
+        )
+    return "".join(
+        f"### {e['name']}\n\n{e['help']}.\n\n{parameter_table(e.get('parameters', []))}\n"
+        for e in entries
+    )
 
 
 def on_page_markdown(markdown, **_):
     markdown = re.sub(r"(?m)^<!-- commands -->$", lambda _: command_reference(), markdown)
-    markdown = re.sub(r"(?m)^<!-- components (\S+) -->$", lambda match: component_reference(match[1]), markdown)
+    markdown = re.sub(
+        r"(?m)^<!-- components (\S+) -->$", lambda match: component_reference(match[1]), markdown
+    )
     # The word after a fence's language is a file name or an instruction to scripts/check-docs.
     markdown = re.sub(r"(?m)^```(\w+) (\S+\.\w+)$", r'```\1 title="\2"', markdown)
     return re.sub(r"(?m)^```(\w+) \w+$", r"```\1", markdown)

@@ -12,8 +12,15 @@ torch.manual_seed(0)
 labels = torch.randint(100, (40_000,))
 images = torch.randn(100, 1, 24, 24)[labels] + 3 * torch.randn(40_000, 1, 24, 24)
 loader = DataLoader(TensorDataset(images[1600:], labels[1600:]), batch_size=128, shuffle=True)
-model = nn.Sequential(nn.Conv2d(1, 24, 3), nn.GELU(), nn.Conv2d(24, 24, 3), nn.GELU(),
-                      nn.Conv2d(24, 4, 3, stride=2), nn.Flatten(), nn.Linear(324, 100))
+model = nn.Sequential(
+    nn.Conv2d(1, 24, 3),
+    nn.GELU(),
+    nn.Conv2d(24, 24, 3),
+    nn.GELU(),
+    nn.Conv2d(24, 4, 3, stride=2),
+    nn.Flatten(),
+    nn.Linear(324, 100),
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
 
 site = tacit.torch.Site(model, optimizer, batch_size=128, steps=len(loader))

@@ -17,7 +17,9 @@ from tacit.integrations.ddp import HookState, comm_hook
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
-model = DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(64, 256), torch.nn.ReLU(), torch.nn.Linear(256, 1)))
+model = DistributedDataParallel(
+    torch.nn.Sequential(torch.nn.Linear(64, 256), torch.nn.ReLU(), torch.nn.Linear(256, 1))
+)
 method = sys.argv[1] if len(sys.argv) > 1 else "powersgd"
 state = HookState(model, method)
 model.register_comm_hook(state, comm_hook)

@@ -1,4 +1,5 @@
-"""Trains a small classifier on synthetic digits with any number of processes, each of which is a site.
+"""Trains a small classifier on synthetic digits with any number of processes, each of which is a
+site.
 
     tacit launch -n 4 -- python3 digits.py gossip-aga
 
@@ -22,7 +23,9 @@ def digits(count, seed):
 
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-site = tacit.torch.Site(model, optimizer, sys.argv[1] if len(sys.argv) > 1 else "auto", batch_size=32, steps=200)
+site = tacit.torch.Site(
+    model, optimizer, sys.argv[1] if len(sys.argv) > 1 else "auto", batch_size=32, steps=200
+)
 
 while not site.finished:
     images, labels = digits(32, seed=1 + 1000 * site.rank + site.step)

@@ -1,10 +1,12 @@
-"""Trains ResNet-50 on ImageNet with the settings of the Gossip-PGA paper (Chen et al. 2021), which used 32 hosts of 8 GPUs.
+"""Trains ResNet-50 on ImageNet with the settings of the Gossip-PGA paper (Chen et al. 2021), which
+used 32 hosts of 8 GPUs.
 
     torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 imagenet.py /data/imagenet
 
-DistributedDataParallel connects the ranks of a host, and the method connects the hosts. This script has been tested only
-for a few steps on small data. Requires transformers and Pillow.
+DistributedDataParallel connects the ranks of a host, and the method connects the hosts. This script
+has been tested only for a few steps on small data. Requires transformers and Pillow.
 """
+
 import argparse
 import math
 import os
@@ -22,26 +24,61 @@ import tacit.torch
 
 
 def parse_arguments():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("data", type=pathlib.Path, help="directory with train/ and val/, each with one directory per class")
-    parser.add_argument("--method", default="gossip-pga", help="recipe, such as parallel, local, gossip or gossip-aga")
-    parser.add_argument("--epochs", type=int, default=120, help="the learning rate drops after each quarter of them")
+    parser = argparse.ArgumentParser(
+        description=__doc__.splitlines()[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter
+    )
+    parser.add_argument(
+        "data",
+        type=pathlib.Path,
+        help="directory with train/ and val/, each with one directory per class",
+    )
+    parser.add_argument(
+        "--method",
+        default="gossip-pga",
+        help="recipe, such as parallel, local, gossip or gossip-aga",
+    )
+    parser.add_argument(
+        "--epochs", type=int, default=120, help="the learning rate drops after each quarter of them"
+    )
     parser.add_argument("--batch-size", type=int, default=32, help="images per rank")
     parser.add_argument("--image-size", type=int, default=224, help="height and width of a crop")
-    parser.add_argument("--loader-workers", type=int, default=8, help="data loading processes per rank")
-    parser.add_argument("--out", type=pathlib.Path, default="resnet50", help="directory for checkpoints and the model")
-    parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="continue from one of the last two checkpoints")
+    parser.add_argument(
+        "--loader-workers", type=int, default=8, help="data loading processes per rank"
+    )
+    parser.add_argument(
+        "--out",
+        type=pathlib.Path,
+        default="resnet50",
+        help="directory for checkpoints and the model",
+    )
+    parser.add_argument(
+        "--resume",
+        type=int,
+        default=0,
+        metavar="EPOCH",
+        help="continue from one of the last two checkpoints",
+    )
     return parser.parse_args()
 
 
 def random_crop(image, size):
-    """Crops 8 % to 100 % of the area with an aspect ratio of 3/4 to 4/3, and flips half of the images."""
+    """Crops 8 % to 100 % of the area with an aspect ratio of 3/4 to 4/3, and flips half of the
+    images.
+    """
     for _ in range(10):
-        area, ratio = random.uniform(0.08, 1) * image.width * image.height, (4 / 3) ** random.uniform(-1, 1)
+        area, ratio = (
+            random.uniform(0.08, 1) * image.width * image.height,
+            (4 / 3) ** random.uniform(-1, 1),
+        )
         width, height = math.sqrt(area * ratio), math.sqrt(area / ratio)
         if width <= image.width and height <= image.height:
-            left, top = random.uniform(0, image.width - width), random.uniform(0, image.height - height)
-            image = image.crop((left, top, left + width, top + height)).resize((size, size), Image.BILINEAR)
+            left, top = (
+                random.uniform(0, image.width - width),
+                random.uniform(0, image.height - height),
+            )
+            image = image.crop((left, top, left + width, top + height)).resize(
+                (size, size), Image.BILINEAR
+            )
             return ImageOps.mirror(image) if random.random() < 0.5 else image
     return center_crop(image, size)
 
@@ -52,16 +89,28 @@ def center_crop(image, size):
 
 class ImageFolder(torch.utils.data.Dataset):
     def __init__(self, directory, crop, size):
-        self.classes, self.crop, self.size = sorted(path for path in directory.iterdir() if path.is_dir()), crop, size
-        self.files = [(str(file), label) for label, path in enumerate(self.classes) for file in sorted(path.iterdir())]
+        self.classes, self.crop, self.size = (
+            sorted(path for path in directory.iterdir() if path.is_dir()),
+            crop,
+            size,
+        )
+        self.files = [
+            (str(file), label)
+            for label, path in enumerate(self.classes)
+            for file in sorted(path.iterdir())
+        ]
 
     def __len__(self):
         return len(self.files)
 
     def __getitem__(self, index):
         file, label = self.files[index]
-        pixels = torch.from_numpy(np.array(self.crop(Image.open(file).convert("RGB"), self.size))) / 255
-        return ((pixels - torch.tensor([0.485, 0.456, 0.406])) / torch.tensor([0.229, 0.224, 0.225])).permute(2, 0, 1), label
+        pixels = (
+            torch.from_numpy(np.array(self.crop(Image.open(file).convert("RGB"), self.size))) / 255
+        )
+        return (
+            (pixels - torch.tensor([0.485, 0.456, 0.406])) / torch.tensor([0.229, 0.224, 0.225])
+        ).permute(2, 0, 1), label
 
 
 def resnet50(classes):
@@ -73,15 +122,25 @@ def resnet50(classes):
 
 
 def learning_rate(epoch, arguments):
-    """Follows Goyal et al. 2017: 0.1 per 256 images, after five epochs of warm-up from 0.1. `epoch` is fractional."""
+    """Follows Goyal et al. 2017: 0.1 per 256 images, after five epochs of warm-up from 0.1.
+
+    `epoch` is fractional.
+    """
     peak = 0.1 * arguments.batch_size * dist.get_world_size() / 256
     start = min(0.1, peak)
     return (start + (peak - start) * min(epoch / 5, 1)) * 0.1 ** (4 * epoch // arguments.epochs)
 
 
 def make_optimizer(model):
-    weights, others = ([p for p in model.parameters() if (p.dim() > 1) == is_weight] for is_weight in (True, False))
-    return torch.optim.SGD([{"params": weights, "weight_decay": 1e-4}, {"params": others}], 0.1, momentum=0.9, nesterov=True)
+    weights, others = (
+        [p for p in model.parameters() if (p.dim() > 1) == is_weight] for is_weight in (True, False)
+    )
+    return torch.optim.SGD(
+        [{"params": weights, "weight_decay": 1e-4}, {"params": others}],
+        0.1,
+        momentum=0.9,
+        nesterov=True,
+    )
 
 
 @torch.no_grad()
@@ -97,7 +156,9 @@ def top1_accuracy(model, loader, device):
 
 def main():
     arguments = parse_arguments()
-    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+    device = torch.device(
+        f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
+    )
     if device.type == "cuda":
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
@@ -107,19 +168,35 @@ def main():
     training = ImageFolder(arguments.data / "train", random_crop, size)
     validation = ImageFolder(arguments.data / "val", center_crop, size)
     sampler = DistributedSampler(training, drop_last=True)
-    options = {"batch_size": arguments.batch_size, "num_workers": arguments.loader_workers, "pin_memory": device.type == "cuda"}
+    options = {
+        "batch_size": arguments.batch_size,
+        "num_workers": arguments.loader_workers,
+        "pin_memory": device.type == "cuda",
+    }
     loader = DataLoader(training, sampler=sampler, drop_last=True, **options)
-    validation_loader = DataLoader(Subset(validation, range(rank, len(validation), dist.get_world_size())), **options)
+    validation_loader = DataLoader(
+        Subset(validation, range(rank, len(validation), dist.get_world_size())), **options
+    )
 
     model = resnet50(len(training.classes)).to(device)
     parallel, optimizer = torch.nn.parallel.DistributedDataParallel(model), make_optimizer(model)
-    checkpoints = [arguments.out / f"checkpoint-{rank}-{epoch}.pt" for epoch in range(arguments.epochs + 1)]
+    checkpoints = [
+        arguments.out / f"checkpoint-{rank}-{epoch}.pt" for epoch in range(arguments.epochs + 1)
+    ]
     saved = torch.load(checkpoints[arguments.resume], "cpu") if arguments.resume else {}
     if saved:
         model.load_state_dict(saved.pop("model"))
         optimizer.load_state_dict(saved.pop("optimizer"))
-    site = tacit.torch.Site(parallel, optimizer, arguments.method, batch_size=arguments.batch_size, state=saved.get("site"),
-                            steps=arguments.epochs * len(loader), steps_per_epoch=len(loader), lockstep=True)
+    site = tacit.torch.Site(
+        parallel,
+        optimizer,
+        arguments.method,
+        batch_size=arguments.batch_size,
+        state=saved.get("site"),
+        steps=arguments.epochs * len(loader),
+        steps_per_epoch=len(loader),
+        lockstep=True,
+    )
 
     for epoch in range(arguments.resume, arguments.epochs):
         set_seed(epoch * dist.get_world_size() + rank)
@@ -134,13 +211,23 @@ def main():
             site.report_loss(loss)
             optimizer.step()
         with site.shared_model():
-            torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "site": site.state_dict()},
-                       checkpoints[epoch + 1])
-            accuracy = top1_accuracy(model, validation_loader, device)  # returns once all ranks have saved
+            torch.save(
+                {
+                    "model": model.state_dict(),
+                    "optimizer": optimizer.state_dict(),
+                    "site": site.state_dict(),
+                },
+                checkpoints[epoch + 1],
+            )
+            # Returns once all ranks have saved.
+            accuracy = top1_accuracy(model, validation_loader, device)
         if epoch > 1:
             checkpoints[epoch - 1].unlink(missing_ok=True)
         if rank == 0:
-            print(f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 accuracy {accuracy:.2%}", flush=True)
+            print(
+                f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 accuracy {accuracy:.2%}",
+                flush=True,
+            )
 
     site.end()
     if rank == 0:

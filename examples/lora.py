@@ -2,9 +2,11 @@
 
     tacit launch -n 2 -- python3 lora.py [MODEL] [TEXT]
 
-MODEL is a directory or a name on the Hugging Face Hub, such as distilbert/distilgpt2. By default, a small byte-level model is
-pretrained first, which takes a minute. TEXT is the file to fine-tune on. Requires transformers and peft.
+MODEL is a directory or a name on the Hugging Face Hub, such as distilbert/distilgpt2. By default, a
+small byte-level model is pretrained first, which takes a minute. TEXT is the file to fine-tune on.
+Requires transformers and peft.
 """
+
 import itertools
 import pathlib
 import sys
@@ -23,7 +25,7 @@ MANUAL = " ".join(topics.topics.values())[:200_000]  # the Python language refer
 
 def split(tokens):
     """Return the training sequences and the held-out sequences."""
-    sequences = torch.tensor(tokens)[:len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
+    sequences = torch.tensor(tokens)[: len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
     return sequences[:-32], sequences[-32:]
 
 
@@ -39,10 +41,17 @@ def train(model, lr, method, tokens, steps):
     """Return the held-out loss of the final model, and this process's rank."""
     dataset, held_out = split(tokens)
     parameters = [p for p in model.parameters() if p.requires_grad]
-    optimizer, loader = torch.optim.AdamW(parameters, lr=lr), torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True)
-    with tacit.torch.Site(model, optimizer, method, batch_size=BATCH_SIZE, steps=steps, per="process") as site:
+    optimizer, loader = (
+        torch.optim.AdamW(parameters, lr=lr),
+        torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True),
+    )
+    with tacit.torch.Site(
+        model, optimizer, method, batch_size=BATCH_SIZE, steps=steps, per="process"
+    ) as site:
         site.shard(loader)
-        for batch in itertools.islice(itertools.chain.from_iterable(itertools.repeat(loader)), steps):
+        for batch in itertools.islice(
+            itertools.chain.from_iterable(itertools.repeat(loader)), steps
+        ):
             optimizer.zero_grad()
             model(input_ids=batch, labels=batch).loss.backward()
             optimizer.step()
@@ -54,19 +63,32 @@ def tokenize(text):
 
 
 def small_model():
-    config = GPT2Config(vocab_size=256, n_positions=LENGTH, n_embd=128, n_layer=4, n_head=4, bos_token_id=0, eos_token_id=0)
+    config = GPT2Config(
+        vocab_size=256,
+        n_positions=LENGTH,
+        n_embd=128,
+        n_layer=4,
+        n_head=4,
+        bos_token_id=0,
+        eos_token_id=0,
+    )
     return GPT2LMHeadModel(config)
 
 
 def add_adapters(model, rank=8, layers=("c_attn",)):
-    return get_peft_model(model, LoraConfig(r=rank, lora_alpha=rank, target_modules=list(layers), fan_in_fan_out=True))
+    return get_peft_model(
+        model, LoraConfig(r=rank, lora_alpha=rank, target_modules=list(layers), fan_in_fan_out=True)
+    )
 
 
 def main(name="", file=""):
     torch.manual_seed(0)  # frozen weights must be the same on all sites
     text = pathlib.Path(file).read_text()[:200_000] if file else MANUAL
     if name:
-        model, tokens = AutoModelForCausalLM.from_pretrained(name), AutoTokenizer.from_pretrained(name).encode(text)
+        model, tokens = (
+            AutoModelForCausalLM.from_pretrained(name),
+            AutoTokenizer.from_pretrained(name).encode(text),
+        )
     else:
         model, tokens = small_model(), tokenize(text)
         train(model, 0.002, tacit.GossipPGA(), tokenize(SOURCE_CODE), 400)

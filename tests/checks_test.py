@@ -23,13 +23,20 @@ class Tree(unittest.TestCase):
         path.chmod(mode)
 
     def check(self, script, *arguments):
-        result = subprocess.run([sys.executable, SCRIPTS / script, *(arguments or [self.root])], capture_output=True, text=True)
+        result = subprocess.run(
+            [sys.executable, SCRIPTS / script, *(arguments or [self.root])],
+            capture_output=True,
+            text=True,
+        )
         return result.returncode, result.stderr
 
 
 class Layers(Tree):
     def test_accepts_includes_of_lower_layers(self):
-        self.write("src/runtime/backends/tcp/tcp.cpp", '#include "backends/backend.h"\n#include "base/error.h"\n')
+        self.write(
+            "src/runtime/backends/tcp/tcp.cpp",
+            '#include "backends/backend.h"\n#include "base/error.h"\n',
+        )
         self.assertEqual(self.check("check-layers")[0], 0)
 
     def test_rejects_higher_sibling_and_unknown_layers(self):
@@ -68,7 +75,9 @@ class Pages(Tree):
 
     def test_a_check_of_links_must_not_omit_commands(self):
         self.write("README.md", "```sh\ntacit fine\n```\n")
-        self.assertIn("`tacit fine` was not run", self.check("check-docs", self.root / "README.md")[1])
+        self.assertIn(
+            "`tacit fine` was not run", self.check("check-docs", self.root / "README.md")[1]
+        )
 
     def test_scripts_and_links_must_exist(self):
         self.assertIn("scripts/none does not exist", self.page("```sh\nscripts/none\n```\n")[1])
@@ -77,7 +86,9 @@ class Pages(Tree):
 
 class Tidy(Tree):
     def test_selecting_no_file_is_an_error(self):
-        self.assertEqual(self.check("check-tidy", "no-such-file"), (1, "no source file matches 'no-such-file'\n"))
+        self.assertEqual(
+            self.check("check-tidy", "no-such-file"), (1, "no source file matches 'no-such-file'\n")
+        )
 
 
 class Packages(Tree):
@@ -88,16 +99,31 @@ class Packages(Tree):
         self.write("build/tools/promtool", "", 0o755)
         self.write("bin/dpkg-query", "#!/bin/sh\nexit 1\n", 0o755)
         self.write("bin/sudo", '#!/bin/sh\nexec "$@"\n', 0o755)
-        self.write("bin/apt-cache", f'#!/bin/sh\ncase " {known} " in *" $2 "*) echo "  Candidate: 1" ;; esac\n', 0o755)
+        self.write(
+            "bin/apt-cache",
+            f'#!/bin/sh\ncase " {known} " in *" $2 "*) echo "  Candidate: 1" ;; esac\n',
+            0o755,
+        )
         self.write("bin/apt-get", '#!/bin/sh\necho "$@" >>"$0.log"\n', 0o755)
-        environment = {**os.environ, "PATH": f"{self.root}/bin:{os.environ['PATH']}", "TACIT_DEPS": ""}
-        result = subprocess.run([self.root / "scripts/install-deps", *arguments], env=environment, capture_output=True, text=True)
+        environment = {
+            **os.environ,
+            "PATH": f"{self.root}/bin:{os.environ['PATH']}",
+            "TACIT_DEPS": "",
+        }
+        result = subprocess.run(
+            [self.root / "scripts/install-deps", *arguments],
+            env=environment,
+            capture_output=True,
+            text=True,
+        )
         self.assertEqual(result.returncode, 0, result.stderr)
         return (self.root / "bin/apt-get.log").read_text().split(), result.stdout
 
     def test_uses_the_package_names_of_the_release(self):
-        for known, other in (("chromium chromium-driver", "chromium-browser"),
-                             ("chromium-browser chromium-chromedriver", "chromium-driver")):
+        for known, other in (
+            ("chromium chromium-driver", "chromium-browser"),
+            ("chromium-browser chromium-chromedriver", "chromium-driver"),
+        ):
             with self.subTest(known):
                 arguments = self.installed(known, "--pages")[0]
                 self.assertLessEqual(set(known.split()), set(arguments))

@@ -1,4 +1,7 @@
-"""Tests the efficiency benchmark on a tiny synthetic workload. TACIT_PROGRAM names the tacit executable."""
+"""Tests the efficiency benchmark on a tiny synthetic workload.
+
+TACIT_PROGRAM names the tacit executable.
+"""
 
 import contextlib
 import io
@@ -13,18 +16,34 @@ from runs import Cache, complete, execute
 from study import Estimate, Study, dry_run, summarize, time_to
 from workloads import Workload
 
-TINY = Workload(task="mlp(hidden=16,batch=4,samples=200,eval_samples=200)", inner="sgd(lr={lr},schedule=cosine(warmup={warmup}))",
-                lrs=(0.001, 0.1, 1e30), ratios=(30,), cpu_s=0, steps=40, baselines="all")
+TINY = Workload(
+    task="mlp(hidden=16,batch=4,samples=200,eval_samples=200)",
+    inner="sgd(lr={lr},schedule=cosine(warmup={warmup}))",
+    lrs=(0.001, 0.1, 1e30),
+    ratios=(30,),
+    cpu_s=0,
+    steps=40,
+    baselines="all",
+)
 
 
 class Interpolation(unittest.TestCase):
-    CURVE = [{"time_s": time_s, "loss": loss} for time_s, loss in ((10, 3), (20, 3.1), (40, 2), (80, 2.5))]
+    CURVE = [
+        {"time_s": time_s, "loss": loss}
+        for time_s, loss in ((10, 3), (20, 3.1), (40, 2), (80, 2.5))
+    ]
 
     def test_is_linear_in_log_time_on_the_monotone_envelope(self):
-        self.assertEqual([time_to(loss, self.CURVE) for loss in (3, 2.5, 2)], [Estimate(10), Estimate(20), Estimate(40)])
+        self.assertEqual(
+            [time_to(loss, self.CURVE) for loss in (3, 2.5, 2)],
+            [Estimate(10), Estimate(20), Estimate(40)],
+        )
 
     def test_does_not_extrapolate(self):
-        self.assertEqual([time_to(loss, self.CURVE) for loss in (4, 1)], [Estimate(10, "below"), Estimate(40, "above")])
+        self.assertEqual(
+            [time_to(loss, self.CURVE) for loss in (4, 1)],
+            [Estimate(10, "below"), Estimate(40, "above")],
+        )
 
     def test_reports_the_standard_error_or_a_bound(self):
         self.assertEqual(summarize([Estimate(0.4), Estimate(0.6)]), "0.50 ± 0.10")
@@ -61,8 +80,16 @@ class Caching(unittest.TestCase):
         study = self.benchmark()
         self.assertEqual(len(self.executed), len(set(self.executed)))
         self.assertEqual(study.lrs["reference"], ([0.1, 0.001, 1e30], True))
-        self.assertEqual([len(row.efficiencies) for row in study.rows(TINY.ratios)], [3] * 5 + [1] * 4)
-        self.assertFalse([command for command, result in study.cache.results.items() if "error" in result and "1e+30" not in command])
+        self.assertEqual(
+            [len(row.efficiencies) for row in study.rows(TINY.ratios)], [3] * 5 + [1] * 4
+        )
+        self.assertFalse(
+            [
+                command
+                for command, result in study.cache.results.items()
+                if "error" in result and "1e+30" not in command
+            ]
+        )
 
         self.executed.clear()
         Cache(self.file).drop("method auto")
@@ -70,7 +97,10 @@ class Caching(unittest.TestCase):
         self.assertEqual([command.split()[3] for command in self.executed], ["auto"] * 3)
 
     def test_returns_divergence_and_rejection_as_results(self):
-        self.assertEqual(execute("tacit run --method parallel --nodes 4 --steps 50 --lr 1e9"), {"error": "diverged"})
+        self.assertEqual(
+            execute("tacit run --method parallel --nodes 4 --steps 50 --lr 1e9"),
+            {"error": "diverged"},
+        )
         self.assertIn("delay", execute("tacit run --method local --delay 100")["error"])
 
 

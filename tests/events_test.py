@@ -34,14 +34,15 @@ def records(data):
     """Yields the records of a TFRecord file and verifies their checksums."""
     while data:
         length, length_crc = struct.unpack_from("<QI", data)
-        record, crc = data[12:12 + length], struct.unpack_from("<I", data, 12 + length)[0]
+        record, crc = data[12 : 12 + length], struct.unpack_from("<I", data, 12 + length)[0]
         assert (length_crc, crc) == (masked(data[:8]), masked(record)), "checksum mismatch"
         yield record
-        data = data[16 + length:]
+        data = data[16 + length :]
 
 
 def fields(message):
     """Yields the number and value of each field of a protocol buffer."""
+
     def varint():
         nonlocal offset
         value = shift = 0
@@ -60,7 +61,7 @@ def fields(message):
             value = varint()
         elif key & 7 == 2:
             length = varint()
-            value, offset = message[offset:offset + length], offset + length
+            value, offset = message[offset : offset + length], offset + length
         else:
             kind, size = ("<d", 8) if key & 7 == 1 else ("<f", 4)
             value, offset = struct.unpack_from(kind, message, offset)[0], offset + size
@@ -86,8 +87,13 @@ class Exporters(unittest.TestCase):
         self.directory = pathlib.Path(tmp.name)
 
     def run_tacit(self, *args):
-        subprocess.run([PROGRAM, "run", "--nodes", "4", "--steps", "60", "--out", "run", *args], cwd=self.directory, check=True,
-                       capture_output=True, timeout=120)
+        subprocess.run(
+            [PROGRAM, "run", "--nodes", "4", "--steps", "60", "--out", "run", *args],
+            cwd=self.directory,
+            check=True,
+            capture_output=True,
+            timeout=120,
+        )
 
     def events(self):
         (file,) = (self.directory / "run").glob("events.out.tfevents.*")
@@ -112,9 +118,17 @@ class Exporters(unittest.TestCase):
 
     def test_resume_purges_tensorboard_events_after_checkpoint(self):
         self.run_tacit("--save-every", "20")
-        subprocess.run([PROGRAM, "run", "--nodes", "4", "--steps", "80", "--out", "run", "--resume", "auto"], cwd=self.directory,
-                       check=True, capture_output=True, timeout=120)
-        newest = max((self.directory / "run").glob("events.out.tfevents.*"), key=lambda file: file.stat().st_mtime_ns)
+        subprocess.run(
+            [PROGRAM, "run", "--nodes", "4", "--steps", "80", "--out", "run", "--resume", "auto"],
+            cwd=self.directory,
+            check=True,
+            capture_output=True,
+            timeout=120,
+        )
+        newest = max(
+            (self.directory / "run").glob("events.out.tfevents.*"),
+            key=lambda file: file.stat().st_mtime_ns,
+        )
         _, start, *events = records(newest.read_bytes())
         self.assertEqual(dict(fields(start)), dict(fields(start)) | {2: 41, 7: b"\x08\x01"})
         self.assertGreater(dict(fields(events[0]))[2], 40)
@@ -122,13 +136,20 @@ class Exporters(unittest.TestCase):
     @unittest.skipUnless(shutil.which("promtool"), "promtool not found")
     def test_promtool_accepts_metrics(self):
         self.run_tacit()
-        watch = subprocess.Popen([PROGRAM, "watch", "run", "--serve", "0"], cwd=self.directory, stdout=subprocess.PIPE, text=True)
+        watch = subprocess.Popen(
+            [PROGRAM, "watch", "run", "--serve", "0"],
+            cwd=self.directory,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         self.addCleanup(watch.communicate)
         self.addCleanup(watch.terminate)
         url = watch.stdout.readline().strip()
         text = urllib.request.urlopen(url + "metrics", timeout=10).read()
         self.assertIn(b"tacit_comm_bytes_total{", text)
-        checked = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, timeout=30)
+        checked = subprocess.run(
+            ["promtool", "check", "metrics"], input=text, capture_output=True, timeout=30
+        )
         self.assertEqual((checked.returncode, checked.stdout + checked.stderr), (0, b""))
 
 

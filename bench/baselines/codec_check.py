@@ -1,9 +1,11 @@
 """Checks that tacit's message for a vector is equivalent to a baseline's result."""
+
 import numpy as np
 
 from codec_numpy import BUCKET, LEVELS
 
-RECEIVED_MEANS = (0.5, -0.25)  # decoded when the residual case is checked; must match bench/codecs.cpp
+# Decoded when the residual case is checked; must match bench/codecs.cpp.
+RECEIVED_MEANS = (0.5, -0.25)
 
 
 class Mismatch(Exception):
@@ -12,8 +14,14 @@ class Mismatch(Exception):
 
 def compare(label, actual, expected, tolerance=0):
     if actual.size != expected.size:
-        raise Mismatch(f"the message has {actual.size} {label}s, but {expected.size} in the baseline")
-    close = np.abs(actual - expected) <= tolerance * np.maximum(1, np.abs(actual)) if tolerance else actual == expected
+        raise Mismatch(
+            f"the message has {actual.size} {label}s, but {expected.size} in the baseline"
+        )
+    close = (
+        np.abs(actual - expected) <= tolerance * np.maximum(1, np.abs(actual))
+        if tolerance
+        else actual == expected
+    )
     if not close.all():
         k = np.argmin(close)
         raise Mismatch(f"{label} {k} is {actual[k]:.8g}, but {expected[k]:.8g} in the baseline")
@@ -31,17 +39,24 @@ def check_rounding(owner, norms, codes, x, random_bits):
     """Checks that each code is a level adjacent to its value.
 
     The mean error may be half the weight of the last random bit plus six standard errors."""
-    deviation = codes.ravel() - (x.reshape(-1, BUCKET) * (LEVELS / norms.astype(float))[:, None]).ravel()
+    deviation = (
+        codes.ravel() - (x.reshape(-1, BUCKET) * (LEVELS / norms.astype(float))[:, None]).ravel()
+    )
     worst = np.argmax(np.abs(deviation))
     if not abs(deviation[worst]) <= 1.001:
         raise Mismatch(f"{owner} code {worst} is off by {deviation[worst]:.3f} levels")
     limit = 0.5 / 2**random_bits + 3 / x.size**0.5
     if abs(deviation.mean()) > limit:
-        raise Mismatch(f"{owner} codes are off by {deviation.mean():.2g} levels on average; the limit is {limit:.2g}")
+        raise Mismatch(
+            f"{owner} codes are off by {deviation.mean():.2g} levels on average; the limit is "
+            f"{limit:.2g}"
+        )
 
 
 def check(case, message, baseline, x):
-    """Runs `baseline`, whose input is `x`, and raises Mismatch unless the result matches the bytes in `message`."""
+    """Runs `baseline`, whose input is `x`, and raises Mismatch unless the result matches the bytes
+    in `message`.
+    """
     if case == "residual":
         original = x.copy()
         baseline.run(RECEIVED_MEANS)
@@ -62,7 +77,9 @@ def check(case, message, baseline, x):
         bucket = np.dtype([("norm", np.float32), ("codes", np.int8, BUCKET)])
         expected_bytes = norms.size * bucket.itemsize
         if message.size != expected_bytes:
-            raise Mismatch(f"the message has {message.size} bytes, but {expected_bytes} in the baseline")
+            raise Mismatch(
+                f"the message has {message.size} bytes, but {expected_bytes} in the baseline"
+            )
         buckets = message.view(bucket)
         compare_floats(buckets["norm"], norms, "bucket norm")
         check_rounding("tacit's", buckets["norm"], buckets["codes"], x, 16)

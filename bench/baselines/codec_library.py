@@ -1,4 +1,5 @@
 """Untuned codec baselines: standard library calls on whole vectors, with preallocated outputs."""
+
 from functools import partial
 
 import numpy as np

@@ -1,4 +1,5 @@
 """Tuned codec baselines in NumPy."""
+
 from functools import partial
 
 import numpy as np
@@ -7,7 +8,10 @@ BUCKET, LEVELS = 512, 127
 
 
 class Baseline:
-    """Processes `x` in chunks. `buffer` and `mask` hold one chunk. `run()` returns what codec_check.py compares."""
+    """Processes `x` in chunks.
+
+    `buffer` and `mask` hold one chunk. `run()` returns what codec_check.py compares.
+    """
 
     def __init__(self, x, chunk):
         self.x, self.chunk = x, chunk
@@ -33,11 +37,16 @@ class TwoMeans(Baseline):
 
 
 class Residual(TwoMeans):
-    """Computes both means, then shifts each element in place. A timed run decodes its own means, which leaves `x` unchanged."""
+    """Computes both means, then shifts each element in place.
+
+    A timed run decodes its own means, which leaves `x` unchanged.
+    """
 
     def run(self, received_means=None):
         means = super().run()
-        plus, minus = (np.float32(received - local) for received, local in zip(received_means or means, means))
+        plus, minus = (
+            np.float32(received - local) for received, local in zip(received_means or means, means)
+        )
         for part in self.chunks:
             buffer, mask = self.scratch(part)
             np.greater_equal(part, 0, out=mask)
@@ -122,7 +131,9 @@ class TopK(Baseline):
 
 
 class Qsgd(Baseline):
-    """Computes floor(v * levels / norm + u), which is unbiased for either sign and cheaper than rounding magnitudes."""
+    """Computes floor(v * levels / norm + u), which is unbiased for either sign and cheaper than
+    rounding magnitudes.
+    """
 
     def __init__(self, x, chunk, bits):
         super().__init__(x, chunk)
@@ -140,7 +151,9 @@ class Qsgd(Baseline):
             np.einsum("ij,ij->i", rows, rows, out=norms)
             np.sqrt(norms, out=norms)
             np.multiply(rows, (LEVELS / norms)[:, None], out=buffer.reshape(-1, BUCKET))
-            np.copyto(noise, self.random_bits(part.size * self.bits // 64).view(f"u{self.bits // 8}"))
+            np.copyto(
+                noise, self.random_bits(part.size * self.bits // 64).view(f"u{self.bits // 8}")
+            )
             np.multiply(noise, np.float32(2.0**-self.bits), out=noise)
             np.add(buffer, noise, out=buffer)
             np.floor(buffer, out=buffer)

@@ -1,9 +1,9 @@
 #!/usr/bin/python3
 """Serves the NumPy and PyTorch baselines for the codec benchmark.
 
-The tuned baselines (codec_numpy.py, codec_torch.py) use the same techniques as tacit: cache-sized chunks, preallocated
-buffers and sampled thresholds. The library baselines (codec_library.py) use standard calls on whole vectors. All run on
-one thread, with vectors in huge pages.
+The tuned baselines (codec_numpy.py, codec_torch.py) use the same techniques as tacit: cache-sized
+chunks, preallocated buffers and sampled thresholds. The library baselines (codec_library.py) use
+standard calls on whole vectors. All run on one thread, with vectors in huge pages.
 
 Reads commands from stdin and replies to each with one line of JSON:
   list              list the baselines, and the reason if some are unavailable
@@ -12,6 +12,7 @@ Reads commands from stdin and replies to each with one line of JSON:
   run NAME COUNT    report the mean time of COUNT runs
   check NAME FILE   compare the baseline's result with tacit's message in FILE
 """
+
 import json
 import os
 import sys
@@ -79,7 +80,9 @@ class Server:
         best = min(seconds, key=seconds.get)
         self.activate(name, best)
         worst_ms = 1e3 * max(seconds.values())
-        return {"summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {worst_ms:.1f} ms)"}
+        return {
+            "summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {worst_ms:.1f} ms)"
+        }
 
     def run(self, name, count):
         return {"seconds": mean_seconds(self.get(name), int(count))}

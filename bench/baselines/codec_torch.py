@@ -1,4 +1,5 @@
 """Tuned codec baselines in PyTorch."""
+
 from functools import partial
 
 import numpy as np
@@ -47,7 +48,9 @@ class Residual(TwoMeans):
 
 
 class Sign(Baseline):
-    """Packs bits by viewing eight bools as one integer; a multiplication gathers them in its highest byte."""
+    """Packs bits by viewing eight bools as one integer; a multiplication gathers them in its
+    highest byte.
+    """
 
     gather = 0x0102040810204080
 
@@ -109,7 +112,9 @@ class TopK(Baseline):
 
 
 class Qsgd(Baseline):
-    """Rounds to nearest with noise in [-1/2, 1/2), which saves one pass over floor with noise in [0, 1)."""
+    """Rounds to nearest with noise in [-1/2, 1/2), which saves one pass over floor with noise in
+    [0, 1).
+    """
 
     def __init__(self, x, chunk):
         super().__init__(x, chunk)

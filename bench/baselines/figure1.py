@@ -1,13 +1,16 @@
 #!/usr/bin/python3
 """NumPy baseline for the simulator: the logistic regression of Gossip-PGA's Figure 1.
 
-Usage: figure1.py plain|tuned STEPS PROCESSES LOG_EVERY. Generates the data, prints a line when ready, and replies to each
-input line with the time of one run and its error after every LOG_EVERY steps, as JSON.
+Usage: figure1.py plain|tuned STEPS PROCESSES LOG_EVERY. Generates the data, prints a line when
+ready, and replies to each input line with the time of one run and its error after every LOG_EVERY
+steps, as JSON.
 
-Both variants advance all nodes and trials together. The plain one uses ordinary array expressions. The tuned one uses
-float32, labels folded into the rows, rows padded to a cache line, indices sampled in blocks, a one-element gather that
-prefetches the rows, coordinate-major parameters, and preallocated outputs.
+Both variants advance all nodes and trials together. The plain one uses ordinary array expressions.
+The tuned one uses float32, labels folded into the rows, rows padded to a cache line, indices
+sampled in blocks, a one-element gather that prefetches the rows, coordinate-major parameters, and
+preallocated outputs.
 """
+
 import json
 import multiprocessing
 import signal
@@ -42,7 +45,9 @@ class Dataset:
             teachers = self.teachers(rng)
             for trial in range(trials):
                 self.generate(rng, teachers[trial], self.rows[node, trial])
-        self.optimum = np.array([self.minimizer(trial) for trial in range(trials)]).T.astype(np.float32)
+        self.optimum = np.array([self.minimizer(trial) for trial in range(trials)]).T.astype(
+            np.float32
+        )
 
     def teachers(self, rng):
         sampled = rng.standard_normal((self.trials, DIM))
@@ -51,12 +56,16 @@ class Dataset:
     def generate(self, rng, teacher, rows):
         h = rng.standard_normal((SAMPLES, DIM), dtype=np.float32) * np.float32(VARIANCE**0.5)
         plus = 1 / (1 + np.exp(-(h @ teacher)))
-        sign = np.where(rng.random(SAMPLES, dtype=np.float32) <= plus, np.float32(1), np.float32(-1))
+        sign = np.where(
+            rng.random(SAMPLES, dtype=np.float32) <= plus, np.float32(1), np.float32(-1)
+        )
         rows[:, :DIM] = h * sign[:, None]
         rows[:, DIM:] = 0
 
     def minimizer(self, trial):
-        """Runs Newton's method with the Hessian of every 16th row, which converges linearly by a factor of about 0.01."""
+        """Runs Newton's method with the Hessian of every 16th row, which converges linearly by a
+        factor of about 0.01.
+        """
         x = np.zeros(DIM)
         for _ in range(8):
             gradient, hessian, count = np.zeros(DIM), np.zeros((DIM, DIM)), 0
@@ -75,7 +84,12 @@ class Tuned:
     """The coordinate-major parameters of all nodes and trials, and the buffers for one step."""
 
     def __init__(self, dataset, steps, log_every, seed):
-        self.dataset, self.steps, self.log_every, self.rng = dataset, steps, log_every, np.random.default_rng(seed)
+        self.dataset, self.steps, self.log_every, self.rng = (
+            dataset,
+            steps,
+            log_every,
+            np.random.default_rng(seed),
+        )
         self.shape = (DIM, NODES, dataset.trials)
         self.count = NODES * dataset.trials
         self.rows = dataset.rows.reshape(-1, PADDED)
@@ -147,7 +161,7 @@ class Plain(Tuned):
 
     def run(self):
         rows = self.dataset.rows
-        node, trial = np.ogrid[: NODES, : self.dataset.trials]
+        node, trial = np.ogrid[:NODES, : self.dataset.trials]
         x, curve = np.zeros((NODES, self.dataset.trials, DIM), dtype=np.float32), []
         for k in range(self.steps):
             sampled = self.rng.integers(0, SAMPLES, x.shape[:2])

@@ -1,4 +1,6 @@
-"""Virtual hosts, inputs and cached results for the Python benchmarks. scripts/bench puts this directory on the module path."""
+"""Virtual hosts, inputs and cached results for the Python benchmarks. scripts/bench puts this
+directory on the module path.
+"""
 
 import ctypes
 import json
@@ -14,15 +16,29 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def parse_with_cache(parser, name):
     """Adds the options of a result cache, and returns the parsed arguments and the cache."""
-    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose key matches this regular expression")
-    parser.add_argument("--results", type=Path, default=ROOT / f"bench/results/{name}.jsonl", metavar="FILE", help="cache file")
+    parser.add_argument(
+        "--rerun",
+        metavar="PATTERN",
+        help="drop the results whose key matches this regular expression",
+    )
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=ROOT / f"bench/results/{name}.jsonl",
+        metavar="FILE",
+        help="cache file",
+    )
     arguments = parser.parse_args()
     return arguments, Cache(arguments.results)
 
 
 def download(model):
-    """Returns the directory of a pretrained model. Call it outside of the hosts, which cannot reach the Hub."""
+    """Returns the directory of a pretrained model.
+
+    Call it outside of the hosts, which cannot reach the Hub.
+    """
     from huggingface_hub import snapshot_download
+
     return snapshot_download(model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
 
 
@@ -30,7 +46,9 @@ def output_of(*command):
     """Returns the JSON that a command prints. Exits if the command fails."""
     done = subprocess.run(list(map(str, command)), stdout=subprocess.PIPE)
     if done.returncode != 0:
-        sys.exit(f"A run failed with status {done.returncode}. The results of finished runs are saved.")
+        sys.exit(
+            f"A run failed with status {done.returncode}. The results of finished runs are saved."
+        )
     return json.loads(done.stdout)
 
 
@@ -41,14 +59,26 @@ def slow_link(bit_per_s, rtt_ms=0):
 
 def on_hosts(count, link, *arguments):
     """Runs Python inside of scripts/hosts, and returns the JSON that it prints."""
-    return output_of(ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments)
+    return output_of(
+        ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments
+    )
 
 
 def launcher_for(hosts):
     """Returns the command prefix that starts one rank on each of the virtual hosts."""
     variables = [f"{name}={os.environ[name]}" for name in ("TACIT_LIBRARY", "PYTHONPATH")]
-    return [os.environ["TACIT_PROGRAM"], "launch", "-H", ",".join(hosts), "--no-prefix", "--", "env", *variables,
-            "GLOO_SOCKET_IFNAME=eth0", "OMP_NUM_THREADS=1"]
+    return [
+        os.environ["TACIT_PROGRAM"],
+        "launch",
+        "-H",
+        ",".join(hosts),
+        "--no-prefix",
+        "--",
+        "env",
+        *variables,
+        "GLOO_SOCKET_IFNAME=eth0",
+        "OMP_NUM_THREADS=1",
+    ]
 
 
 def sent_bytes():
@@ -57,7 +87,10 @@ def sent_bytes():
 
 
 def enter_host(index):
-    """Moves this process to a host. Forking the ranks, instead of using on-host, imports and loads everything only once."""
+    """Moves this process to a host.
+
+    Forking the ranks, instead of using on-host, imports and loads everything only once.
+    """
     pid = os.environ["TACIT_HOST_PIDS"].split()[index]
     for namespace in ("net", "uts"):
         with open(f"/proc/{pid}/ns/{namespace}") as file:

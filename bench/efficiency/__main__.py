@@ -1,7 +1,9 @@
-"""Measures training efficiency against R, the time of a float32 all-reduce divided by the time of a step.
+"""Measures training efficiency against R, the time of a float32 all-reduce divided by the time of a
+step.
 
-Efficiency is the time that synchronous training on an infinitely fast network needs to reach a run's final loss, divided by
-the run's time. Results are cached by command line, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+Efficiency is the time that synchronous training on an infinitely fast network needs to reach a
+run's final loss, divided by the run's time. Results are cached by command line, so an interrupted
+benchmark resumes. See docs/results/benchmarks.md.
 """
 
 import argparse
@@ -21,14 +23,41 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def parse_arguments():
     parser = argparse.ArgumentParser("scripts/bench efficiency", description=__doc__)
-    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} (default: all)")
-    parser.add_argument("--only", action="append", choices=["reference", *COLORS], metavar="NAME",
-                        help="run only the reference and this method; repeatable: %(choices)s")
-    parser.add_argument("--ratios", type=int, nargs="+", metavar="R", help="run only these of the workloads' ratios")
-    parser.add_argument("--rerun", metavar="PATTERN", help="drop the results whose command line matches this regular expression")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), metavar="N", help="parallel runs (default: %(default)s)")
-    parser.add_argument("--report", action="store_true", help="report the cached results without training")
-    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/efficiency.jsonl", metavar="FILE", help="cache file")
+    parser.add_argument(
+        "workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(WORKLOADS)} (default: all)"
+    )
+    parser.add_argument(
+        "--only",
+        action="append",
+        choices=["reference", *COLORS],
+        metavar="NAME",
+        help="run only the reference and this method; repeatable: %(choices)s",
+    )
+    parser.add_argument(
+        "--ratios", type=int, nargs="+", metavar="R", help="run only these of the workloads' ratios"
+    )
+    parser.add_argument(
+        "--rerun",
+        metavar="PATTERN",
+        help="drop the results whose command line matches this regular expression",
+    )
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=os.cpu_count(),
+        metavar="N",
+        help="parallel runs (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--report", action="store_true", help="report the cached results without training"
+    )
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=ROOT / "bench/results/efficiency.jsonl",
+        metavar="FILE",
+        help="cache file",
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.workloads) - set(WORKLOADS):
         parser.error(f"unknown workload {unknown.pop()}; choose from {', '.join(WORKLOADS)}")
@@ -36,16 +65,27 @@ def parse_arguments():
 
 
 def count_parameters(names, cache):
-    """Records the model sizes. Exits if data or LibTorch is missing, so that this is never cached as a rejected run."""
+    """Records the model sizes.
+
+    Exits if data or LibTorch is missing, so that this is never cached as a rejected run.
+    """
     if not os.path.isdir(os.environ.get("TACIT_DATA", "")):
-        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/, warandpeace/ and cifar10/.")
+        sys.exit(
+            "Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/, "
+            "warandpeace/ and cifar10/."
+        )
     if any("corpora/" in WORKLOADS[name].task for name in names):
         corpora.prepare()
     for name, workload in WORKLOADS.items():
-        if any(name in (selected, WORKLOADS[selected].baselines, WORKLOADS[selected].scales) for selected in names):
+        if any(
+            name in (selected, WORKLOADS[selected].baselines, WORKLOADS[selected].scales)
+            for selected in names
+        ):
             result = execute(dry_run(workload))
             if "error" in result:
-                sys.exit(f"Cannot run {name} with data/ = {os.environ['TACIT_DATA']}: {result['error']}")
+                sys.exit(
+                    f"Cannot run {name} with data/ = {os.environ['TACIT_DATA']}: {result['error']}"
+                )
             cache.add(dry_run(workload), result)
 
 
@@ -57,15 +97,25 @@ def main():
     def evaluate():
         for name in names:
             study = Study(name, WORKLOADS, cache)
-            ratios = [ratio for ratio in study.workload.ratios if ratio in (arguments.ratios or [ratio])]
+            ratios = [
+                ratio for ratio in study.workload.ratios if ratio in (arguments.ratios or [ratio])
+            ]
             if ratios:
-                yield study, ratios, study.rows(ratios), {ratio: study.scaling(ratio) for ratio in ratios if study.workload.scales}
+                yield (
+                    study,
+                    ratios,
+                    study.rows(ratios),
+                    {ratio: study.scaling(ratio) for ratio in ratios if study.workload.scales},
+                )
 
     def plan():
         cache.missing.clear()
         list(evaluate())
-        return {command: request for command, request in cache.missing.items()
-                if not arguments.only or request.method in ("reference", *arguments.only)}
+        return {
+            command: request
+            for command, request in cache.missing.items()
+            if not arguments.only or request.method in ("reference", *arguments.only)
+        }
 
     if arguments.rerun:
         cache.drop(arguments.rerun)
@@ -78,12 +128,19 @@ def main():
     charts.mkdir(parents=True, exist_ok=True)
     for study, ratios, rows, scaling in evaluate():
         print_table(study, rows, scaling)
-        (charts / f"{study.name}.svg").write_text(chart(f"{study.name}, {study.workload.nodes} workers", rows, ratios))
+        (charts / f"{study.name}.svg").write_text(
+            chart(f"{study.name}, {study.workload.nodes} workers", rows, ratios)
+        )
     print(f"\nCharts are in {charts}.")
     if missing := plan():
-        print(f"Missing: {estimate(missing, arguments.jobs)}. Settings and rankings that depend on them are provisional.")
+        print(
+            f"Missing: {estimate(missing, arguments.jobs)}. Settings and rankings that depend on "
+            "them are provisional."
+        )
         for name in dict.fromkeys(request.workload for request in missing.values()):
-            counts = collections.Counter(request.method for request in missing.values() if request.workload == name)
+            counts = collections.Counter(
+                request.method for request in missing.values() if request.workload == name
+            )
             print(f"  {name}:", ", ".join(f"{method} {count}" for method, count in counts.items()))
 
 

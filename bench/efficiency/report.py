@@ -5,36 +5,72 @@ import statistics
 
 from study import Estimate, succeeded, summarize
 
-COLORS = {"auto": "#d55e00", "one-worker": "#222", "synchronous": "#8a8a8a", "sparseloco": "#0072b2", "local": "#009e73",
-          "diloco": "#cc79a7", "streaming-diloco": "#56b4e9", "gossip-pga": "#e69f00", "powersgd": "#7b5ea7"}
+COLORS = {
+    "auto": "#d55e00",
+    "one-worker": "#222",
+    "synchronous": "#8a8a8a",
+    "sparseloco": "#0072b2",
+    "local": "#009e73",
+    "diloco": "#cc79a7",
+    "streaming-diloco": "#56b4e9",
+    "gossip-pga": "#e69f00",
+    "powersgd": "#7b5ea7",
+}
 
 
 def print_table(study, rows, scaling):
     workload = study.workload
     print(f"\n## {study.name}: {workload.nodes} workers, {workload.steps} steps\n")
     for method, ((lr, *_), tuned) in study.lrs.items():
-        edge = " (warning: at the edge of the grid)" if lr in (workload.lrs[0], workload.lrs[-1]) else ""
+        edge = (
+            " (warning: at the edge of the grid)"
+            if lr in (workload.lrs[0], workload.lrs[-1])
+            else ""
+        )
         print(f"* Learning rate of {method}: " + (f"{lr}{edge}" if tuned else "not tuned yet"))
-    reference = (f"{run['time_s']:.0f} s: {run['loss']:.3f}" for run in study.references[0] if succeeded(run))
+    reference = (
+        f"{run['time_s']:.0f} s: {run['loss']:.3f}" for run in study.references[0] if succeeded(run)
+    )
     print("* Reference loss of the first seed:", ", ".join(reference) or "missing")
     for ratio, times in scaling.items():
-        print(f"* Time of auto to its final loss in {workload.scales}, as a fraction of the time there, R = {ratio}: {summarize(times)}")
-    print("\n| R | method | seeds | loss | seconds | efficiency | setting |\n| --: | --- | --: | --: | --: | --: | --- |")
+        print(
+            f"* Time of auto to its final loss in {workload.scales}, as a fraction of the time "
+            f"there, R = {ratio}: {summarize(times)}"
+        )
+    print(
+        "\n| R | method | seeds | loss | seconds | efficiency | setting |\n| --: | --- | --: | "
+        "--: | --: | --: | --- |"
+    )
     for row in rows:
-        loss, seconds = ([Estimate(run[key]) for run in row.runs if succeeded(run)] for key in ("loss", "time_s"))
+        loss, seconds = (
+            [Estimate(run[key]) for run in row.runs if succeeded(run)] for key in ("loss", "time_s")
+        )
         errors = "".join(f"; **{run['error']}**" for run in row.runs if not succeeded(run))
-        print(f"| {row.ratio or ''} | {row.method} | {len(row.efficiencies)} | {summarize(loss, 3)} | {summarize(seconds, 1)} "
-              f"| {summarize(row.efficiencies)} | {f'`{row.flags}`{errors}' if row.runs else 'missing'} |")
+        print(
+            f"| {row.ratio or ''} | {row.method} | {len(row.efficiencies)} | {summarize(loss, 3)} "
+            f"| {summarize(seconds, 1)} | {summarize(row.efficiencies)} | "
+            f"{f'`{row.flags}`{errors}' if row.runs else 'missing'} |"
+        )
 
 
 def chart(title, rows, ratios):
     """Returns an SVG chart of efficiency against R. Hollow markers are bounds."""
     left, right, top, bottom = 64, 520, 44, 344
-    means = [(row, statistics.fmean(value for value, _ in row.efficiencies)) for row in rows if row.efficiencies]
+    means = [
+        (row, statistics.fmean(value for value, _ in row.efficiencies))
+        for row in rows
+        if row.efficiencies
+    ]
     ticks = max([5, *(math.ceil(5 * mean) for _, mean in means)])
 
     def x(ratio):
-        return round(left + (right - left) * math.log(1.5 * ratio / min(ratios)) / math.log(2.25 * max(ratios) / min(ratios)), 1)
+        return round(
+            left
+            + (right - left)
+            * math.log(1.5 * ratio / min(ratios))
+            / math.log(2.25 * max(ratios) / min(ratios)),
+            1,
+        )
 
     def y(efficiency):
         return round(bottom - (bottom - top) * efficiency * 5 / ticks, 1)
@@ -42,10 +78,17 @@ def chart(title, rows, ratios):
     def text(x, y, content, anchor="middle", extra=""):
         return f'<text x="{x}" y="{y}" text-anchor="{anchor}"{extra}>{content}</text>'
 
-    parts = [text(left, 26, title, "start", ' font-size="16"'), text(-(top + bottom) / 2, 22, "efficiency", extra=' transform="rotate(-90)"'),
-             text((left + right) / 2, bottom + 42, "R: all-reduce time / step time"), *(text(x(r), bottom + 18, r) for r in ratios)]
+    parts = [
+        text(left, 26, title, "start", ' font-size="16"'),
+        text(-(top + bottom) / 2, 22, "efficiency", extra=' transform="rotate(-90)"'),
+        text((left + right) / 2, bottom + 42, "R: all-reduce time / step time"),
+        *(text(x(r), bottom + 18, r) for r in ratios),
+    ]
     for value in (tick / 5 for tick in range(ticks + 1)):
-        parts += [f'<path d="M{left} {y(value)}H{right}" stroke="#e4e4e4"/>', text(left - 7, y(value) + 4, f"{value:.1f}", "end")]
+        parts += [
+            f'<path d="M{left} {y(value)}H{right}" stroke="#e4e4e4"/>',
+            text(left - 7, y(value) + 4, f"{value:.1f}", "end"),
+        ]
     parts.append(f'<path d="M{left} {top}H{right}V{bottom}H{left}Z" fill="none" stroke="#555"/>')
     for k, method in enumerate(dict.fromkeys(row.method for row, _ in means)):
         color, key_y = COLORS[method], top + 10 + 20 * k
@@ -54,10 +97,18 @@ def chart(title, rows, ratios):
             line, dashes, points = f"{left} {y(points[0][1])}H{right}", "5 3", []
         else:
             line, dashes = "L".join(f"{x(row.ratio)} {y(mean)}" for row, mean in points), "none"
-        parts += [f'<path d="M{line}M{right + 16} {key_y}h24" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>',
-                  text(right + 48, key_y + 4, method, "start")]
+        parts += [
+            f'<path d="M{line}M{right + 16} {key_y}h24" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>',
+            text(right + 48, key_y + 4, method, "start"),
+        ]
         for row, mean in points:
             fill = "#fff" if any(bound for _, bound in row.efficiencies) else color
-            parts.append(f'<circle cx="{x(row.ratio)}" cy="{y(mean)}" r="3.5" fill="{fill}" stroke="{color}"/>')
-    return ('<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 400" width="700" height="400" font-family="sans-serif" '
-            'font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n' + "\n".join(parts) + "\n</svg>\n")
+            parts.append(
+                f'<circle cx="{x(row.ratio)}" cy="{y(mean)}" r="3.5" fill="{fill}" stroke="{color}"/>'
+            )
+    return (
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 400" width="700" height="400" font-family="sans-serif" '
+        'font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
+        + "\n".join(parts)
+        + "\n</svg>\n"
+    )

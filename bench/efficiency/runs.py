@@ -21,7 +21,10 @@ class Request(NamedTuple):
 
 
 class Cache:
-    """Results by command line, stored as JSON Lines. Looking up an absent result adds it to `missing`."""
+    """Results by command line, stored as JSON Lines.
+
+    Looking up an absent result adds it to `missing`.
+    """
 
     def __init__(self, file):
         self.file, self.missing = file, {}
@@ -30,7 +33,9 @@ class Cache:
 
     def get(self, command, request):
         if command not in self.results:
-            self.missing[command] = min(self.missing.get(command, request), request, key=lambda r: (not r.ready, r.priority))
+            self.missing[command] = min(
+                self.missing.get(command, request), request, key=lambda r: (not r.ready, r.priority)
+            )
         return self.results.get(command)
 
     def add(self, command, result):
@@ -40,7 +45,11 @@ class Cache:
                 file.write(self._line(command))
 
     def drop(self, pattern):
-        self.results = {command: result for command, result in self.results.items() if not re.search(pattern, command)}
+        self.results = {
+            command: result
+            for command, result in self.results.items()
+            if not re.search(pattern, command)
+        }
         self.file.write_text("".join(map(self._line, self.results)))
 
     def _line(self, command):
@@ -48,36 +57,61 @@ class Cache:
 
 
 def execute(command):
-    """Returns the result of a shell command line, or its error if tacit rejects it. Raises if it is interrupted or crashes."""
+    """Returns the result of a shell command line, or its error if tacit rejects it.
+
+    Raises if it is interrupted or crashes.
+    """
     path = f"{Path(os.environ['TACIT_PROGRAM']).resolve().parent}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "data").symlink_to(Path(os.environ.get("TACIT_DATA", ".")).resolve())
         Path(directory, "corpora").symlink_to(corpora.DIRECTORY)
-        done = subprocess.run(f"{command} --json", shell=True, cwd=directory, env={**os.environ, "PATH": path},
-                              capture_output=True, text=True)
+        done = subprocess.run(
+            f"{command} --json",
+            shell=True,
+            cwd=directory,
+            env={**os.environ, "PATH": path},
+            capture_output=True,
+            text=True,
+        )
     if done.returncode == 2:
         return {"error": done.stderr.splitlines()[-1]}
     output = json.loads(done.stdout) if done.returncode == 0 else None
     if not output or output.get("stop_reason") == "stopped":
-        raise RuntimeError(f"{command} did not finish (status {done.returncode}):\n{done.stderr[-1000:]}")
+        raise RuntimeError(
+            f"{command} did not finish (status {done.returncode}):\n{done.stderr[-1000:]}"
+        )
     if "--dry-run" in command:
         return {"parameters": output["parameters"]}
     if "tacit simulate" in command:
         return {"time_s": round(output["methods"][0]["time_s"], 3)}
     if output.get("loss") is None:
         return {"error": "diverged"}
-    return {"loss": round(output["loss"], 5), "accuracy": round(output["accuracy"], 4), "time_s": round(output["time_s"], 3),
-            "replicas_differ": output["last"]["comm/consensus_distance"] > 1e-6}  # more than rounding error
+    return {
+        "loss": round(output["loss"], 5),
+        "accuracy": round(output["accuracy"], 4),
+        "time_s": round(output["time_s"], 3),
+        # More than rounding error.
+        "replicas_differ": output["last"]["comm/consensus_distance"] > 1e-6,
+    }
 
 
 def complete(cache, plan, jobs, execute=execute):
-    """Executes the requests that `plan` returns, by priority. Plans again after each result, which may unblock others."""
+    """Executes the requests that `plan` returns, by priority.
+
+    Plans again after each result, which may unblock others.
+    """
     running = {}
     with ThreadPoolExecutor(jobs) as pool:
         while True:
             requests = plan()
-            ready = [command for command, request in requests.items() if request.ready and command not in running.values()]
-            for command in sorted(ready, key=lambda command: requests[command].priority)[:jobs - len(running)]:
+            ready = [
+                command
+                for command, request in requests.items()
+                if request.ready and command not in running.values()
+            ]
+            for command in sorted(ready, key=lambda command: requests[command].priority)[
+                : jobs - len(running)
+            ]:
                 running[pool.submit(execute, command)] = command
             if not running:
                 return

@@ -21,7 +21,9 @@ class Workload:
     reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
-    step_copies: int = 0  # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the model
+    # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the
+    # model.
+    step_copies: int = 0
     one_worker_task: str = ""  # if one worker must read the same data in another order
 
 
@@ -30,33 +32,58 @@ def sparseloco(ratio):
         return f"--method sparseloco --period {period} --delay {period} --global-codec 'chunk_topk(k={k},error_decay={decay})'"
 
     def fitting(period):
-        # A chunk of 4,096 elements takes 14 k + 128 bits and goes to three peers; partial chunks add about a quarter.
+        # A chunk of 4,096 elements takes 14 k + 128 bits and goes to three peers; partial chunks
+        # add about a quarter.
         return min(2048, round((65536 * period / (1.25 * ratio) - 128) / 14))
 
-    hand_set = overlapped(2, 28, 0.99) if ratio >= 300 else overlapped(2, min(2048, 7680 // ratio), 0.95)
+    hand_set = (
+        overlapped(2, 28, 0.99) if ratio >= 300 else overlapped(2, min(2048, 7680 // ratio), 0.95)
+    )
     with_slack = overlapped(8, fitting(4), 0.99)  # for models with many partial chunks
-    return [hand_set, overlapped(2, fitting(2), 0.99), overlapped(4, fitting(4), 0.99), with_slack, "--method sparseloco"]
+    return [
+        hand_set,
+        overlapped(2, fitting(2), 0.99),
+        overlapped(4, fitting(4), 0.99),
+        with_slack,
+        "--method sparseloco",
+    ]
 
 
 def local_sgd(ratio):
-    return [f"--method local --global-codec bf16 --period {divisor(factor * ratio)}" for factor in (0.5, 1, 3)]
+    return [
+        f"--method local --global-codec bf16 --period {divisor(factor * ratio)}"
+        for factor in (0.5, 1, 3)
+    ]
 
 
 def diloco(ratio):
-    return [f"--method diloco --global-codec bf16 --period {divisor(factor * max(ratio, 30))} --outer 'nesterov(momentum={momentum})'"
-            for factor, momentum in ((0.5, 0.9), (0.5, 0.6), (1.3, 0.6))]
+    return [
+        f"--method diloco --global-codec bf16 --period {divisor(factor * max(ratio, 30))} --outer "
+        f"'nesterov(momentum={momentum})'"
+        for factor, momentum in ((0.5, 0.9), (0.5, 0.6), (1.3, 0.6))
+    ]
 
 
 def streaming_diloco(ratio):
     delay = 1 + ratio // 15  # steps to send one of four fragments at 4 bits
-    return [f"--method streaming-diloco --period {period} --delay {delay} --outer 'nesterov(lr={lr},momentum={momentum})'"
-            for period, lr, momentum in ((max(100, 4 * delay), 0.4, 0.9), (4 * delay, 0.7, 0.6), (4 * delay, 1, 0.3))]
+    return [
+        f"--method streaming-diloco --period {period} --delay {delay} --outer "
+        f"'nesterov(lr={lr},momentum={momentum})'"
+        for period, lr, momentum in (
+            (max(100, 4 * delay), 0.4, 0.9),
+            (4 * delay, 0.7, 0.6),
+            (4 * delay, 1, 0.3),
+        )
+    ]
 
 
 def gossip_pga(ratio):
     steps = divisor(ratio / 3)  # to send one bf16 model
-    return [f"--method gossip-pga --codec bf16 --global-codec bf16 --gossip-every {every} --delay {delay} --period {5 * every}"
-            for every, delay in ((steps, steps), (steps, 0), (2 * steps, 0))]
+    return [
+        f"--method gossip-pga --codec bf16 --global-codec bf16 --gossip-every {every} --delay "
+        f"{delay} --period {5 * every}"
+        for every, delay in ((steps, steps), (steps, 0), (2 * steps, 0))
+    ]
 
 
 def powersgd(_ratio):
@@ -65,40 +92,89 @@ def powersgd(_ratio):
 
 def divisor(steps):
     """Returns the next period that divides 2,000, so that a run ends with an average."""
-    return next((period for period in range(1, 2000) if period >= steps and 2000 % period == 0), 2000)
+    return next(
+        (period for period in range(1, 2000) if period >= steps and 2000 % period == 0), 2000
+    )
 
 
 # Each function returns the settings to try at a communication ratio.
-BASELINES = {"sparseloco": sparseloco, "local": local_sgd, "diloco": diloco, "streaming-diloco": streaming_diloco,
-             "gossip-pga": gossip_pga, "powersgd": powersgd}
+BASELINES = {
+    "sparseloco": sparseloco,
+    "local": local_sgd,
+    "diloco": diloco,
+    "streaming-diloco": streaming_diloco,
+    "gossip-pga": gossip_pga,
+    "powersgd": powersgd,
+}
 
 TRANSFORMER = Workload(
     task="transformer(batch=8,context=32,data=characters(path=data/tinyshakespeare/input.txt))",
     inner="adamw(lr={lr},beta2=0.99,schedule=cosine(warmup={warmup}))",
-    lrs=(0.0015, 0.003, 0.006, 0.009, 0.014), ratios=(3, 30, 300), cpu_s=0.0083,
-    reference_lengths=(0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25), baselines="all")
+    lrs=(0.0015, 0.003, 0.006, 0.009, 0.014),
+    ratios=(3, 30, 300),
+    cpu_s=0.0083,
+    reference_lengths=(0.05, 0.125, 0.25, 0.35, 0.5, 0.7, 0.85, 1, 1.25),
+    baselines="all",
+)
 CNN = Workload(
     task="cnn(batch=16,augment=true,data=cifar10(path=data/cifar10))",
     inner="sgd(lr={lr},momentum=0.9,weight_decay=0.0005,schedule=cosine(warmup={warmup}))",
-    lrs=(0.005, 0.01, 0.02, 0.04, 0.08), ratios=(30, 300), cpu_s=0.006, overhead_s=4, baselines="transformer")
+    lrs=(0.005, 0.01, 0.02, 0.04, 0.08),
+    ratios=(30, 300),
+    cpu_s=0.006,
+    overhead_s=4,
+    baselines="transformer",
+)
 CORPORA = Workload(
     task="transformer(batch=8,context=32,data=tokens(path=corpora/mixed,vocab_size=512))",
     inner="adamw(lr={lr},beta2=0.99,clip=1,schedule=cosine(warmup={warmup}))",
-    lrs=(0.002, 0.004, 0.008), ratios=(30, 300), cpu_s=0.01, steps=1000, reference_lengths=(0.3, 0.6, 1), step_copies=100)
+    lrs=(0.002, 0.004, 0.008),
+    ratios=(30, 300),
+    cpu_s=0.01,
+    steps=1000,
+    reference_lengths=(0.3, 0.6, 1),
+    step_copies=100,
+)
 
 WORKLOADS = {
     "corpora": CORPORA,
-    "corpora-non-iid": replace(CORPORA, task=CORPORA.task.replace("mixed", "separate"), one_worker_task=CORPORA.task, ratios=(30,)),
-    "corpora-muon": replace(CORPORA, inner="muon(lr={lr},adamw_lr=0.004,beta2=0.99,clip=1,schedule=cosine(warmup={warmup}))",
-                            lrs=(0.01, 0.02, 0.04), ratios=(30,)),
+    "corpora-non-iid": replace(
+        CORPORA,
+        task=CORPORA.task.replace("mixed", "separate"),
+        one_worker_task=CORPORA.task,
+        ratios=(30,),
+    ),
+    "corpora-muon": replace(
+        CORPORA,
+        inner="muon(lr={lr},adamw_lr=0.004,beta2=0.99,clip=1,schedule=cosine(warmup={warmup}))",
+        lrs=(0.01, 0.02, 0.04),
+        ratios=(30,),
+    ),
     "corpora-host": replace(CORPORA, ratios=(30,), step_copies=4),
     "transformer": TRANSFORMER,
     "cnn": CNN,
-    "cnn-non-iid": replace(CNN, task="cnn(batch=16,augment=true,partition=dirichlet,data=cifar10(path=data/cifar10))"),
-    "workers": replace(TRANSFORMER, nodes=16, steps=1000, lrs=(0.006, 0.009, 0.014), ratios=(30,), baselines="",
-                       reference_lengths=(0.25, 0.5, 0.7, 1), scales="transformer"),
+    "cnn-non-iid": replace(
+        CNN, task="cnn(batch=16,augment=true,partition=dirichlet,data=cifar10(path=data/cifar10))"
+    ),
+    "workers": replace(
+        TRANSFORMER,
+        nodes=16,
+        steps=1000,
+        lrs=(0.006, 0.009, 0.014),
+        ratios=(30,),
+        baselines="",
+        reference_lengths=(0.25, 0.5, 0.7, 1),
+        scales="transformer",
+    ),
     "transformer-1m": replace(
-        TRANSFORMER, task="transformer(width=200,batch=8,context=32,data=characters(path=data/wikitext-2))",
-        lrs=(0.0006, 0.0012, 0.0024), ratios=(300,), cpu_s=0.052, overhead_s=60, seeds=SEEDS[:1],
-        reference_lengths=(0.25, 0.5, 0.7, 1), baselines=""),
+        TRANSFORMER,
+        task="transformer(width=200,batch=8,context=32,data=characters(path=data/wikitext-2))",
+        lrs=(0.0006, 0.0012, 0.0024),
+        ratios=(300,),
+        cpu_s=0.052,
+        overhead_s=60,
+        seeds=SEEDS[:1],
+        reference_lengths=(0.25, 0.5, 0.7, 1),
+        baselines="",
+    ),
 }

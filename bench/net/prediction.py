@@ -3,8 +3,9 @@
 
     scripts/bench net prediction
 
-For each host count and link rate, measures the network (`tacit bench net`) and the compute time of a step without
-communication, predicts all recipes from those two, and then runs them. Runs inside scripts/hosts with 8 hosts.
+For each host count and link rate, measures the network (`tacit bench net`) and the compute time of
+a step without communication, predicts all recipes from those two, and then runs them. Runs inside
+scripts/hosts with 8 hosts.
 """
 
 import json
@@ -17,25 +18,81 @@ import tempfile
 
 TACIT = os.environ["TACIT_PROGRAM"]
 TASK, STEPS = "mlp(hidden=400, layers=2)", 48
-RECIPES = ["parallel", "bf16", "local", "gossip", "gossip-ring", "gossip-pga", "osgp", "qsgd", "topk"]
-SETUPS = [("tcp", 4, "100mbit"), ("tcp", 4, "200mbit"), ("tcp", 4, "1gbit"), ("tcp", 2, "200mbit"), ("tcp", 8, "200mbit"),
-          ("mpi", 4, "200mbit")]
+RECIPES = [
+    "parallel",
+    "bf16",
+    "local",
+    "gossip",
+    "gossip-ring",
+    "gossip-pga",
+    "osgp",
+    "qsgd",
+    "topk",
+]
+SETUPS = [
+    ("tcp", 4, "100mbit"),
+    ("tcp", 4, "200mbit"),
+    ("tcp", 4, "1gbit"),
+    ("tcp", 2, "200mbit"),
+    ("tcp", 8, "200mbit"),
+    ("mpi", 4, "200mbit"),
+]
 
 
 def on_hosts(backend, hosts, args):
     """Runs tacit on the hosts and returns the output of the primary process."""
     if backend == "mpi":
         host_list = ",".join(f"host{k}" for k in range(1, hosts + 1))
-        options = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "mpi_yield_when_idle", "1", "--bind-to", "none"]
-        return subprocess.run(["mpirun", "-np", str(hosts), "-H", host_list, *options, TACIT, *args, "--backend", "mpi"], check=True,
-                              text=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL).stdout
+        options = [
+            "--mca",
+            "pml",
+            "ob1",
+            "--mca",
+            "btl",
+            "tcp,self",
+            "--mca",
+            "mpi_yield_when_idle",
+            "1",
+            "--bind-to",
+            "none",
+        ]
+        return subprocess.run(
+            [
+                "mpirun",
+                "-np",
+                str(hosts),
+                "-H",
+                host_list,
+                *options,
+                TACIT,
+                *args,
+                "--backend",
+                "mpi",
+            ],
+            check=True,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        ).stdout
     ranks = []
     for rank in range(hosts):
-        network = {"RANK": rank, "WORLD_SIZE": hosts, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1, "MASTER_PORT": 29555,
-                   "MASTER_ADDR": os.environ["TACIT_HOSTS"].split()[0]}
+        network = {
+            "RANK": rank,
+            "WORLD_SIZE": hosts,
+            "LOCAL_RANK": 0,
+            "LOCAL_WORLD_SIZE": 1,
+            "MASTER_PORT": 29555,
+            "MASTER_ADDR": os.environ["TACIT_HOSTS"].split()[0],
+        }
         variables = [f"{name}={value}" for name, value in network.items()]
-        ranks.append(subprocess.Popen(["on-host", str(rank + 1), "env", *variables, TACIT, *args, "--backend", "tcp"], text=True,
-                                      stdout=subprocess.PIPE, stderr=subprocess.DEVNULL))
+        ranks.append(
+            subprocess.Popen(
+                ["on-host", str(rank + 1), "env", *variables, TACIT, *args, "--backend", "tcp"],
+                text=True,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+            )
+        )
     outputs = [rank.communicate(timeout=300)[0] for rank in ranks]
     if any(rank.returncode for rank in ranks):
         sys.exit(f"a rank of {' '.join(args)} failed")
@@ -44,7 +101,20 @@ def on_hosts(backend, hosts, args):
 
 def step_seconds(backend, hosts, recipe):
     """Returns the total and the compute time of a step."""
-    args = ["run", "--method", recipe, "--task", TASK, "--steps", str(STEPS), "--log-every", str(STEPS), "--eval-every", "0", "--json"]
+    args = [
+        "run",
+        "--method",
+        recipe,
+        "--task",
+        TASK,
+        "--steps",
+        str(STEPS),
+        "--log-every",
+        str(STEPS),
+        "--eval-every",
+        "0",
+        "--json",
+    ]
     step = json.loads(on_hosts(backend, hosts, args))["step_time"]
     return step["step_s"], step["computed_s"] + step["mixed_s"]
 
@@ -53,20 +123,54 @@ def compare(setup, directory):
     backend, hosts, rate = setup
     for host in range(1, hosts + 1):
         subprocess.run(["link", str(host), "rate", rate], check=True)
-    measured = ["bench", "net", "--topology", "one_peer", "--sizes", "4K..4M", "--seconds", "0.5", "--json", str(directory / "net.json")]
+    measured = [
+        "bench",
+        "net",
+        "--topology",
+        "one_peer",
+        "--sizes",
+        "4K..4M",
+        "--seconds",
+        "0.5",
+        "--json",
+        str(directory / "net.json"),
+    ]
     on_hosts(backend, hosts, measured)
     no_communication = directory / "alone.toml"
     no_communication.write_text("stop_check_every = 1000000\n")
     _, compute_s = step_seconds(backend, hosts, str(no_communication))
-    predicted = json.loads(subprocess.run(
-        [TACIT, "simulate", *RECIPES, "--network", directory / "net.json", "--task", TASK, "--steps", str(STEPS), "--step-ms",
-         str(1e3 * compute_s), "--json"], check=True, text=True, stdout=subprocess.PIPE).stdout)["methods"]
+    predicted = json.loads(
+        subprocess.run(
+            [
+                TACIT,
+                "simulate",
+                *RECIPES,
+                "--network",
+                directory / "net.json",
+                "--task",
+                TASK,
+                "--steps",
+                str(STEPS),
+                "--step-ms",
+                str(1e3 * compute_s),
+                "--json",
+            ],
+            check=True,
+            text=True,
+            stdout=subprocess.PIPE,
+        ).stdout
+    )["methods"]
     predictions = {entry["method"]: entry["time_s"] / entry["steps"] for entry in predicted}
-    return {recipe: (predictions[recipe], step_seconds(backend, hosts, recipe)[0]) for recipe in RECIPES}
+    return {
+        recipe: (predictions[recipe], step_seconds(backend, hosts, recipe)[0]) for recipe in RECIPES
+    }
 
 
 def main():
-    print("| backend, hosts, links | recipe | predicted ms | measured ms | error |\n| --- | --- | --: | --: | --: |")
+    print(
+        "| backend, hosts, links | recipe | predicted ms | measured ms | error |\n| --- | --- | "
+        "--: | --: | --: |"
+    )
     errors = []
     with tempfile.TemporaryDirectory() as name:
         os.chdir(name)
@@ -78,11 +182,22 @@ def main():
             steps = compare(setup, pathlib.Path(name))
             for recipe, (predicted, measured) in steps.items():
                 errors.append(abs(predicted / measured - 1))
-                print(f"| {', '.join(map(str, setup))} | {recipe} | {1e3 * predicted:.2f} | {1e3 * measured:.2f} | "
-                      f"{100 * (predicted / measured - 1):+.0f} % |", flush=True)
-            predicted_best, best = min(steps, key=lambda entry: steps[entry][0]), min(steps, key=lambda entry: steps[entry][1])
-            print(f"{', '.join(map(str, setup))}: median error {100 * statistics.median(errors[-len(steps):]):.1f} %; predicted fastest "
-                  f"{predicted_best}, which took {steps[predicted_best][1] / steps[best][1]:.2f} times as long as the fastest, {best}", flush=True)
+                print(
+                    f"| {', '.join(map(str, setup))} | {recipe} | {1e3 * predicted:.2f} | "
+                    f"{1e3 * measured:.2f} | {100 * (predicted / measured - 1):+.0f} % |",
+                    flush=True,
+                )
+            predicted_best, best = (
+                min(steps, key=lambda entry: steps[entry][0]),
+                min(steps, key=lambda entry: steps[entry][1]),
+            )
+            print(
+                f"{', '.join(map(str, setup))}: median error "
+                f"{100 * statistics.median(errors[-len(steps) :]):.1f} %; predicted fastest "
+                f"{predicted_best}, which took {steps[predicted_best][1] / steps[best][1]:.2f} "
+                f"times as long as the fastest, {best}",
+                flush=True,
+            )
     print(f"all: median error {100 * statistics.median(errors):.1f} %")
 
 

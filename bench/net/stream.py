@@ -1,5 +1,9 @@
 #!/usr/bin/env python3
-"""Measures one TCP stream. Run `stream.py receive ADDRESS`, then `stream.py send ADDRESS BYTES`, which prints bytes/s."""
+"""Measures one TCP stream.
+
+Run `stream.py receive ADDRESS`, then `stream.py send ADDRESS BYTES`, which prints bytes/s.
+"""
+
 import socket
 import sys
 import time

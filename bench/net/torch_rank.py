@@ -1,11 +1,14 @@
 #!/usr/bin/python3
-"""PyTorch baselines over Gloo. Usage: torch_rank.py DIR RANK SIZE [MODEL]. Accepts the commands of commands.h.
+"""PyTorch baselines over Gloo.
 
-Without MODEL, the only operation is `mean`, an all-reduce. With MODEL, `run` trains it with DistributedDataParallel, where
-OPERATION is the bucket size in MB and BYTES is the batch size.
+Usage: torch_rank.py DIR RANK SIZE [MODEL]. Accepts the commands of commands.h.
+
+Without MODEL, the only operation is `mean`, an all-reduce. With MODEL, `run` trains it with
+DistributedDataParallel, where OPERATION is the bucket size in MB and BYTES is the batch size.
 
 Ranks rendezvous through a file in DIR. GLOO_SOCKET_IFNAME selects the network interface.
 """
+
 import json
 import pathlib
 import sys
@@ -74,12 +77,21 @@ def handle(model, verb, operation, size, rounds=1, batches=1):
 
 def main(directory, rank, size, model=""):
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{directory}/rendezvous", rank=int(rank), world_size=int(size))
-    with open(f"{directory}/to-{rank}") as commands, open(f"{directory}/from-{rank}", "w") as replies:
+    dist.init_process_group(
+        "gloo", init_method=f"file://{directory}/rendezvous", rank=int(rank), world_size=int(size)
+    )
+    with (
+        open(f"{directory}/to-{rank}") as commands,
+        open(f"{directory}/from-{rank}", "w") as replies,
+    ):
         print("{}", file=replies, flush=True)
         for line in commands:
             verb, operation, *numbers = line.split()
-            print(json.dumps(handle(model, verb, operation, *map(int, numbers))), file=replies, flush=True)
+            print(
+                json.dumps(handle(model, verb, operation, *map(int, numbers))),
+                file=replies,
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -47,7 +47,10 @@ def result_file(name):
 
 def without_results():
     """Returns the longest experiments first, which balances the cores."""
-    return sorted((name for name in EXPERIMENTS if not result_file(name).exists()), key=lambda name: -EXPERIMENTS[name][1])
+    return sorted(
+        (name for name in EXPERIMENTS if not result_file(name).exists()),
+        key=lambda name: -EXPERIMENTS[name][1],
+    )
 
 
 def store(name, summary):
@@ -55,13 +58,21 @@ def store(name, summary):
     for part in summary["results"]:
         for row in part.get("rows", []):
             del row["recipe_toml"]
-            row["seeds"] = [{METRICS[key]: value for key, value in record.items() if key in METRICS} for record in row["seeds"]]
-    rounded = json.loads(json.dumps(summary["results"]), parse_float=lambda text: float(f"{float(text):.6g}"))
+            row["seeds"] = [
+                {METRICS[key]: value for key, value in record.items() if key in METRICS}
+                for record in row["seeds"]
+            ]
+    rounded = json.loads(
+        json.dumps(summary["results"]), parse_float=lambda text: float(f"{float(text):.6g}")
+    )
     result_file(name).write_text("[\n" + ",\n".join(map(json.dumps, rounded)) + "\n]\n")
 
 
 def run(name, core):
-    """Runs an experiment on one core. Its finished runs are kept next to the results, so that any machine can resume it."""
+    """Runs an experiment on one core.
+
+    Its finished runs are kept next to the results, so that any machine can resume it.
+    """
     directory, unfinished, start_s = WORK / name, RESULTS / f"{name}.partial", time.monotonic()
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
@@ -70,8 +81,21 @@ def run(name, core):
         (directory / "findings.jsonl.partial").symlink_to(unfinished)
     print(f"{name}: started; progress is in {directory}.log", flush=True)
     with open(f"{directory}.log", "w") as log:
-        subprocess.run(["taskset", "-c", str(core), os.environ["TACIT_PROGRAM"], *command(name).split()[1:], "--out", name],
-                       cwd=WORK, stdout=log, stderr=log, check=True)
+        subprocess.run(
+            [
+                "taskset",
+                "-c",
+                str(core),
+                os.environ["TACIT_PROGRAM"],
+                *command(name).split()[1:],
+                "--out",
+                name,
+            ],
+            cwd=WORK,
+            stdout=log,
+            stderr=log,
+            check=True,
+        )
     if (directory / "findings.jsonl.partial").exists():
         raise KeyboardInterrupt
     store(name, json.loads((directory / "summary.json").read_text()))

@@ -10,11 +10,15 @@ import jinja2
 from experiments import EXPERIMENTS, ROOT, command, result_file
 
 PAGE, CHART = ROOT / "docs/results/papers.md", ROOT / "docs/images/pga-gap.svg"
-T_CRITICAL = {3: 2.92, 4: 2.35, 5: 2.13}  # of a one-sided t-test at the 5 % level, by the number of seeds
+# Of a one-sided t-test at the 5 % level, by the number of seeds.
+T_CRITICAL = {3: 2.92, 4: 2.35, 5: 2.13}
 
 
 class Sample(tuple):
-    """One value per seed. Differences are paired, because runs with the same seed share their initial model and batches."""
+    """One value per seed.
+
+    Differences are paired, because runs with the same seed share their initial model and batches.
+    """
 
     def __sub__(self, other):
         return Sample(a - b for a, b in zip(self, other, strict=True))
@@ -40,7 +44,10 @@ class Sample(tuple):
 
 
 def read(name):
-    """Returns the parts of an experiment by name. Each maps the names of its rows to their columns."""
+    """Returns the parts of an experiment by name.
+
+    Each maps the names of its rows to their columns.
+    """
     parts = {}
     for part in json.loads(result_file(name).read_text()):
         key = part["part"] if "part" in part else f"{part['experiment']}: {part['title']}"
@@ -50,7 +57,12 @@ def read(name):
                 if all(metric in seed for seed in row["seeds"]):
                     row[metric] = Sample(scale * seed[metric] for seed in row["seeds"])
         claims = {claim["claim"]: claim.get("measured") for claim in part["claims"]}
-        parts[key] = {**rows, "rows": rows, "claims": claims, "by_nodes": parts.get(key, {}).get("by_nodes", {})}
+        parts[key] = {
+            **rows,
+            "rows": rows,
+            "claims": claims,
+            "by_nodes": parts.get(key, {}).get("by_nodes", {}),
+        }
         parts[key]["by_nodes"][part.get("nodes")] = {**rows, "claims": claims}
     return parts
 
@@ -58,8 +70,14 @@ def read(name):
 def number(value, digits=1, sign=""):
     """Formats a number, or a sample as its mean and standard deviation."""
     if not isinstance(value, Sample):
-        return f"{value:{sign},.{digits}f}".replace("-", "−") if round(value, digits) else f"{0:.{digits}f}"
-    return number(value.mean, digits, sign) + (f"&nbsp;±&nbsp;{value.deviation:.{digits}f}" if len(value) > 1 else "")
+        return (
+            f"{value:{sign},.{digits}f}".replace("-", "−")
+            if round(value, digits)
+            else f"{0:.{digits}f}"
+        )
+    return number(value.mean, digits, sign) + (
+        f"&nbsp;±&nbsp;{value.deviation:.{digits}f}" if len(value) > 1 else ""
+    )
 
 
 def expect(condition):
@@ -70,26 +88,52 @@ def expect(condition):
 
 
 def render():
-    environment = jinja2.Environment(loader=jinja2.FileSystemLoader(Path(__file__).parent), undefined=jinja2.StrictUndefined,
-                                     trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True)
-    environment.filters |= {"n": number, "signed": lambda value, digits=1: number(value, digits, "+")}
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        keep_trailing_newline=True,
+    )
+    environment.filters |= {
+        "n": number,
+        "signed": lambda value, digits=1: number(value, digits, "+"),
+    }
     minutes = {name: experiment[1] for name, experiment in EXPERIMENTS.items()}
     results = {name: read(name) for name in EXPERIMENTS}
-    return environment.get_template("papers.md.jinja").render(results=results, command=command, minutes=minutes, expect=expect)
+    return environment.get_template("papers.md.jinja").render(
+        results=results, command=command, minutes=minutes, expect=expect
+    )
 
 
 def draw_gap(parts):
-    """Plots the accuracy of Gossip-PGA relative to parallel SGD against the two factors of `pga-gap`."""
+    """Plots the accuracy of Gossip-PGA relative to parallel SGD against the two factors of
+    `pga-gap`.
+    """
     from matplotlib import figure, rc_context
 
-    panels = {"Batch size per node (20,000 images, augmented)": {size: f"batch {size}" for size in (4, 16, 128)},
-              "Training images (batch size 16, not augmented)": {count: f"{count} images, no augmentation"
-                                                                 for count in (4000, 8000, 20000)}}
+    panels = {
+        "Batch size per node (20,000 images, augmented)": {
+            size: f"batch {size}" for size in (4, 16, 128)
+        },
+        "Training images (batch size 16, not augmented)": {
+            count: f"{count} images, no augmentation" for count in (4000, 8000, 20000)
+        },
+    }
     chart = figure.Figure(figsize=(9, 3.4), layout="constrained")
     for axes, (label, points) in zip(chart.subplots(ncols=2, sharey=True), panels.items()):
-        gaps = [parts[name]["PGA"]["accuracy"] - parts[name]["parallel"]["accuracy"] for name in points.values()]
+        gaps = [
+            parts[name]["PGA"]["accuracy"] - parts[name]["parallel"]["accuracy"]
+            for name in points.values()
+        ]
         axes.axhline(0, color="gray", linewidth=0.8)
-        axes.errorbar(list(points), [gap.mean for gap in gaps], [gap.deviation for gap in gaps], marker="o", capsize=3)
+        axes.errorbar(
+            list(points),
+            [gap.mean for gap in gaps],
+            [gap.deviation for gap in gaps],
+            marker="o",
+            capsize=3,
+        )
         axes.set(xscale="log", xlabel=label)
         axes.set_xticks(list(points), [f"{x:,}" for x in points])
         axes.minorticks_off()

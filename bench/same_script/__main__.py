@@ -1,8 +1,10 @@
-"""Compares sites at R = 30 with the unmodified script, and with that script at half of its steps. Times include everything.
+"""Compares sites at R = 30 with the unmodified script, and with that script at half of its steps.
 
-To measure another script, pass a new name and --command. The command gets the steps and the seed as arguments, runs in an empty
-directory, creates a site if TACIT_SITE is set, and prints `parameters N` and `validation loss X`.
-Results are cached, so an interrupted benchmark resumes.
+Times include everything.
+
+To measure another script, pass a new name and --command. The command gets the steps and the seed as
+arguments, runs in an empty directory, creates a site if TACIT_SITE is set, and prints
+`parameters N` and `validation loss X`. Results are cached, so an interrupted benchmark resumes.
 """
 
 import argparse
@@ -22,61 +24,128 @@ from harness import parse_with_cache
 RATIO, STEPS = 30, {"sft": 80, "classifier": 780}
 SLOWDOWN = 1.2  # allows for the parts of a step that are not divided, which would otherwise lower R
 CORES = sorted(os.sched_getaffinity(0))[:2]
-# By default, malloc maps large tensors anew in each step. Those page faults would penalize the unmodified script's larger batch.
-VARIABLES = {"OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": str(2**30), "MALLOC_TRIM_THRESHOLD_": str(2**31)}
+# By default, malloc maps large tensors anew in each step. Those page faults would penalize the
+# unmodified script's larger batch.
+VARIABLES = {
+    "OMP_NUM_THREADS": "1",
+    "MALLOC_MMAP_THRESHOLD_": str(2**30),
+    "MALLOC_TRIM_THRESHOLD_": str(2**31),
+}
 
 
 def run(command):
     with tempfile.TemporaryDirectory() as directory:
         begin_s = time.monotonic()
-        done = subprocess.run(list(map(str, command)), cwd=directory, env=os.environ | VARIABLES, text=True,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        done = subprocess.run(
+            list(map(str, command)),
+            cwd=directory,
+            env=os.environ | VARIABLES,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
     if done.returncode != 0:
         sys.exit(f"{done.stdout}\nA run failed. The results of finished runs are saved.")
-    return {"time_s": round(time.monotonic() - begin_s, 1), "parameters": int(re.search(r"parameters (\d+)", done.stdout)[1]),
-            "loss": float(re.findall(r"validation loss (\S+)", done.stdout)[-1])}
+    return {
+        "time_s": round(time.monotonic() - begin_s, 1),
+        "parameters": int(re.search(r"parameters (\d+)", done.stdout)[1]),
+        "loss": float(re.findall(r"validation loss (\S+)", done.stdout)[-1]),
+    }
 
 
 def measure(cache, name, command, steps, seeds, site_counts):
     """Two sites run directly after the unmodified script, because a computer's speed varies."""
+
     def key_of(variant, seed):
         return f"{name} {variant} steps={steps} seed={seed}"
 
     def cached(variant, seed, length=steps, launcher=(), is_stale=False):
         if (key := key_of(variant, seed)) not in cache.results or is_stale:
             print(key, file=sys.stderr)
-            cache.add(key, run(["taskset", "-c", ",".join(map(str, CORES)), *launcher, *command, length, seed]))
+            cache.add(
+                key,
+                run(
+                    ["taskset", "-c", ",".join(map(str, CORES)), *launcher, *command, length, seed]
+                ),
+            )
         return cache.results[key]
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda seed: cached("half", seed, steps // 2), range(seeds)))
-    for sites, seed in [(sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)]:
-        alone = cached("unmodified", seed, is_stale=sites == 2 and key_of("sites=2", seed) not in cache.results)
+    for sites, seed in [
+        (sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)
+    ]:
+        alone = cached(
+            "unmodified", seed, is_stale=sites == 2 and key_of("sites=2", seed) not in cache.results
+        )
         step_s = SLOWDOWN * alone["time_s"] / steps / len(CORES)  # four sites share the cores
-        mbit = 1.5 * 32e-6 * alone["parameters"] / (RATIO * step_s)  # R refers to an all-reduce among four workers
-        cached(f"sites={sites}", seed, launcher=[os.environ["TACIT_PROGRAM"], "launch", f"--sites={sites}", f"--mbit={mbit:.4f}", "--"])
+        # R refers to an all-reduce among four workers.
+        mbit = 1.5 * 32e-6 * alone["parameters"] / (RATIO * step_s)
+        cached(
+            f"sites={sites}",
+            seed,
+            launcher=[
+                os.environ["TACIT_PROGRAM"],
+                "launch",
+                f"--sites={sites}",
+                f"--mbit={mbit:.4f}",
+                "--",
+            ],
+        )
 
 
 def report(cache):
-    print("| Script | Sites | Seeds | Unmodified | Half the steps | With sites | Gap closed | Speedup |\n| --- |" + " --: |" * 7)
+    print(
+        "| Script | Sites | Seeds | Unmodified | Half the steps | With sites | Gap closed | "
+        "Speedup |\n| --- |" + " --: |" * 7
+    )
     rows = {}
     for key, result in cache.results.items():
         if match := re.match(r"(\S+) (sites=(\d+)) steps=(\d+)", key):
-            runs = [*(cache.results[key.replace(match[2], variant)] for variant in ("unmodified", "half")), result]
-            rows.setdefault((int(match[3]), f"{match[1]}, {int(match[4]):,} steps"), []).append(runs)
+            runs = [
+                *(
+                    cache.results[key.replace(match[2], variant)]
+                    for variant in ("unmodified", "half")
+                ),
+                result,
+            ]
+            rows.setdefault((int(match[3]), f"{match[1]}, {int(match[4]):,} steps"), []).append(
+                runs
+            )
     for (sites, name), seeds in sorted(rows.items()):
         full, half, loss = (statistics.fmean(one["loss"] for one in runs) for runs in zip(*seeds))
-        speedup = f"{statistics.median(runs[0]['time_s'] / runs[2]['time_s'] for runs in seeds):.2f}" if sites == 2 else ""
-        print(f"| {name} | {sites} | {len(seeds)} | {full:.3f} | {half:.3f} | {loss:.3f} | {(half - loss) / (half - full):.0%} | {speedup} |")
+        speedup = (
+            f"{statistics.median(runs[0]['time_s'] / runs[2]['time_s'] for runs in seeds):.2f}"
+            if sites == 2
+            else ""
+        )
+        print(
+            f"| {name} | {sites} | {len(seeds)} | {full:.3f} | {half:.3f} | {loss:.3f} | "
+            f"{(half - loss) / (half - full):.0%} | {speedup} |"
+        )
 
 
 def main():
-    parser = argparse.ArgumentParser("scripts/bench same-script", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("names", nargs="*", default=list(STEPS), help="scripts (default: sft classifier)")
+    parser = argparse.ArgumentParser(
+        "scripts/bench same-script",
+        description=__doc__,
+        formatter_class=argparse.RawTextHelpFormatter,
+    )
+    parser.add_argument(
+        "names", nargs="*", default=list(STEPS), help="scripts (default: sft classifier)"
+    )
     parser.add_argument("--command", type=shlex.split, help="command that runs another script")
     parser.add_argument("--steps", type=int, help="steps of the unmodified script")
-    parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
-    parser.add_argument("--sites", type=int, nargs="+", default=[2, 4], help="numbers of sites; more than two use one seed (default: 2 4)")
+    parser.add_argument(
+        "--seeds", type=int, default=3, help="number of seeds (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--sites",
+        type=int,
+        nargs="+",
+        default=[2, 4],
+        help="numbers of sites; more than two use one seed (default: 2 4)",
+    )
     parser.add_argument("--report", action="store_true", help="only print the cached results")
     arguments, cache = parse_with_cache(parser, "same-script")
     if not (arguments.report or arguments.command or "TACIT_DATA" in os.environ):
@@ -87,8 +156,14 @@ def main():
     if arguments.rerun:
         cache.drop(arguments.rerun)
     for name in () if arguments.report else arguments.names:
-        command = arguments.command or [sys.executable, "-B", Path(__file__).with_name(f"{name}.py")]
-        measure(cache, name, command, arguments.steps or STEPS[name], arguments.seeds, arguments.sites)
+        command = arguments.command or [
+            sys.executable,
+            "-B",
+            Path(__file__).with_name(f"{name}.py"),
+        ]
+        measure(
+            cache, name, command, arguments.steps or STEPS[name], arguments.seeds, arguments.sites
+        )
     report(cache)
 
 

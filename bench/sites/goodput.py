@@ -1,7 +1,9 @@
-"""Kills one of three sites at intervals, inside scripts/hosts. Prints the share of the live sites' capacity that reached the model.
+"""Kills one of three sites at intervals, inside scripts/hosts.
 
-A sleep pads each step, and a site's capacity is the speed of the same loop without either library. torchft runs Streaming DiLoCo,
-with a period that is long enough to hide its communication.
+Prints the share of the live sites' capacity that reached the model.
+
+A sleep pads each step, and a site's capacity is the speed of the same loop without either library.
+torchft runs Streaming DiLoCo, with a period that is long enough to hide its communication.
 """
 
 import datetime
@@ -42,26 +44,62 @@ def join_with_tacit(model, optimizer, index):
 
 
 def join_with_torchft(model, optimizer, index):
-    """Waits for all live sites, and like tacit does not transfer AdamW's state. The defaults heal too slowly on this link."""
-    lighthouse = index or LighthouseServer(f"0.0.0.0:{PORT}", min_replicas=2, join_timeout_ms=1500 * TIMEOUT_S,
-                                           heartbeat_timeout_ms=2000)
+    """Waits for all live sites, and like tacit does not transfer AdamW's state.
+
+    The defaults heal too slowly on this link.
+    """
+    lighthouse = index or LighthouseServer(
+        f"0.0.0.0:{PORT}",
+        min_replicas=2,
+        join_timeout_ms=1500 * TIMEOUT_S,
+        heartbeat_timeout_ms=2000,
+    )
     store = dist.TCPStore(HOSTS[index], PORT + 1, is_master=True, wait_for_workers=False)
     timeout = datetime.timedelta(seconds=TIMEOUT_S)
-    manager = Manager(ProcessGroupGloo(timeout), lambda _: None, dict, 2, use_async_quorum=False, rank=0,
-                      world_size=1, store_addr=HOSTS[index], store_port=PORT + 1, hostname=HOSTS[index], replica_id=str(index),
-                      init_sync=False, timeout=3 * timeout, quorum_timeout=3 * timeout, lighthouse_addr=f"http://{HOSTS[0]}:{PORT}")
+    manager = Manager(
+        ProcessGroupGloo(timeout),
+        lambda _: None,
+        dict,
+        2,
+        use_async_quorum=False,
+        rank=0,
+        world_size=1,
+        store_addr=HOSTS[index],
+        store_port=PORT + 1,
+        hostname=HOSTS[index],
+        replica_id=str(index),
+        init_sync=False,
+        timeout=3 * timeout,
+        quorum_timeout=3 * timeout,
+        lighthouse_addr=f"http://{HOSTS[0]}:{PORT}",
+    )
     fragments = [torch.nn.ParameterList() for _ in range(FRAGMENTS)]
     for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
         min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
-    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.6, nesterov=True) for part in fragments]
-    diloco = DiLoCo(manager, fragments, optimizer, outer, PERIOD, use_bucketization=True, fragment_sync_delay=DELAY,
-                    fragment_update_alpha=0.5)
+    outer = [
+        torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.6, nesterov=True)
+        for part in fragments
+    ]
+    diloco = DiLoCo(
+        manager,
+        fragments,
+        optimizer,
+        outer,
+        PERIOD,
+        use_bucketization=True,
+        fragment_sync_delay=DELAY,
+        fragment_update_alpha=0.5,
+    )
     optimizer.keep_alive = lighthouse, store, diloco.__enter__()
     return lambda: manager.batches_committed() * PERIOD // FRAGMENTS
 
 
 def make_optimizer(model):
-    return torch.optim.SGD(model.parameters(), 1e-4) if IS_LARGE else torch.optim.AdamW(model.parameters(), 0.002)
+    return (
+        torch.optim.SGD(model.parameters(), 1e-4)
+        if IS_LARGE
+        else torch.optim.AdamW(model.parameters(), 0.002)
+    )
 
 
 def step(model, optimizer):
@@ -79,7 +117,9 @@ def step(model, optimizer):
 def time_plain_step(model, result):
     """Stores the median time of a step, which includes the optimizer's."""
     optimizer = make_optimizer(model)
-    result.value = statistics.median(timeit.repeat(lambda: step(model, optimizer), number=1, repeat=32))
+    result.value = statistics.median(
+        timeit.repeat(lambda: step(model, optimizer), number=1, repeat=32)
+    )
 
 
 def train(model, index, committed, joined):
@@ -87,7 +127,9 @@ def train(model, index, committed, joined):
     os.dup2(2, 1)
     torch.manual_seed(os.getpid())
     optimizer = make_optimizer(model)
-    count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[CONFIG["library"]](model, optimizer, index)
+    count_steps = {"tacit": join_with_tacit, "torchft": join_with_torchft}[CONFIG["library"]](
+        model, optimizer, index
+    )
     joined.release()
     while True:
         step(model, optimizer)
@@ -107,10 +149,23 @@ def await_commit(committed):
 def main():
     context = multiprocessing.get_context("fork")
     torch.set_num_threads(1)
-    os.environ.update(TACIT_SECRET=secrets.token_hex(32), GLOO_SOCKET_IFNAME="eth0", RUST_LOG="warn")
-    model = LargeModel() if IS_LARGE else Transformer(pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text())
-    committed, plain_step_s, joined = context.RawValue("q"), context.RawValue("d"), context.Semaphore(0)
-    timing = context.Process(target=time_plain_step, args=(model, plain_step_s))  # autograd forbids later forks
+    os.environ.update(
+        TACIT_SECRET=secrets.token_hex(32), GLOO_SOCKET_IFNAME="eth0", RUST_LOG="warn"
+    )
+    model = (
+        LargeModel()
+        if IS_LARGE
+        else Transformer(
+            pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()
+        )
+    )
+    committed, plain_step_s, joined = (
+        context.RawValue("q"),
+        context.RawValue("d"),
+        context.Semaphore(0),
+    )
+    # Autograd forbids later forks.
+    timing = context.Process(target=time_plain_step, args=(model, plain_step_s))
     timing.start()
     timing.join()
 
@@ -132,7 +187,14 @@ def main():
         time.sleep(INTERVAL_S - DOWN_S)
     last, end_s = await_commit(committed)
     capacity = (3 * (end_s - begin_s) - FAILURES * DOWN_S) / plain_step_s.value
-    print(json.dumps({"goodput": round((last - first) / capacity, 3), "plain_step_s": round(plain_step_s.value, 4)}))
+    print(
+        json.dumps(
+            {
+                "goodput": round((last - first) / capacity, 3),
+                "plain_step_s": round(plain_step_s.value, 4),
+            }
+        )
+    )
 
 
 main()

@@ -1,4 +1,6 @@
-"""Lets a third site join two that train 124M parameters, inside scripts/hosts. Prints the result as JSON.
+"""Lets a third site join two that train 124M parameters, inside scripts/hosts.
+
+Prints the result as JSON.
 
 A sleep pads each step.
 """
@@ -30,7 +32,9 @@ def train(index, model, stop, results):
     optimizer, steps, rounds = torch.optim.SGD(model.parameters(), 1e-4), [], {}
     time.sleep(WARM_UP_S + BEFORE_S if index == 2 else 0)
     begin_s = time.monotonic()
-    with tacit.torch.Site(model, optimizer, batch_size=1, batch="grow", min_sites=2, join=HOSTS[0] if index else "") as site:
+    with tacit.torch.Site(
+        model, optimizer, batch_size=1, batch="grow", min_sites=2, join=HOSTS[0] if index else ""
+    ) as site:
         joined_s = time.monotonic()
         uploaded = int(subprocess.check_output(["link", "bytes", str(index + 1)]).split()[-2])
         while not (stop.is_set() or (index == 2 and time.monotonic() > joined_s + AFTER_S)):
@@ -40,8 +44,13 @@ def train(index, model, stop, results):
             steps.append(time.monotonic())
             rounds.setdefault(site._driver._model.state.samples, steps[-1])
         stop.set()
-    results[index] = {"join": (begin_s, joined_s), "uploaded": uploaded, "steps": steps, "rounds": list(rounds.values()),
-                      "checksums": tuple(zlib.crc32(p.detach().numpy()) for p in model)}
+    results[index] = {
+        "join": (begin_s, joined_s),
+        "uploaded": uploaded,
+        "steps": steps,
+        "rounds": list(rounds.values()),
+        "checksums": tuple(zlib.crc32(p.detach().numpy()) for p in model),
+    }
 
 
 def main():
@@ -54,13 +63,24 @@ def main():
     (begin_s, joined_s), model_bytes = new["join"], sum(p.nbytes for p in model)
 
     def intervals(key, low_s, high_s):
-        return [b - a for site in others for a, b in itertools.pairwise(site[key]) if b > low_s and a < high_s]
+        return [
+            b - a
+            for site in others
+            for a, b in itertools.pairwise(site[key])
+            if b > low_s and a < high_s
+        ]
 
     before, during = (begin_s - BEFORE_S, begin_s), (begin_s, joined_s + 2 * STEP_S)
-    result = {"step_rate": statistics.fmean(intervals("steps", *before)) / statistics.fmean(intervals("steps", *during)),
-              "usual_period_s": statistics.fmean(intervals("rounds", *before)), "longest_period_s": max(intervals("rounds", *during)),
-              "join_s": joined_s - begin_s, "downloads": (joined_s - begin_s) * BYTES_PER_S / model_bytes,
-              "uploaded_models": new["uploaded"] / model_bytes, "distinct_models": len({site["checksums"] for site in sites})}
+    result = {
+        "step_rate": statistics.fmean(intervals("steps", *before))
+        / statistics.fmean(intervals("steps", *during)),
+        "usual_period_s": statistics.fmean(intervals("rounds", *before)),
+        "longest_period_s": max(intervals("rounds", *during)),
+        "join_s": joined_s - begin_s,
+        "downloads": (joined_s - begin_s) * BYTES_PER_S / model_bytes,
+        "uploaded_models": new["uploaded"] / model_bytes,
+        "distinct_models": len({site["checksums"] for site in sites}),
+    }
     print(json.dumps({key: round(value, 3) for key, value in result.items()}))
 
 

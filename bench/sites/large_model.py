@@ -13,8 +13,10 @@ class LargeModel(torch.nn.ParameterList):
         self._noise, self._steps = torch.randn(self[0].numel() + 4096), 0
 
     def set_gradients(self):
-        """Gives a sixteenth of the tensors a random gradient, so that the optimizer takes little CPU time."""
-        noise = self._noise[(1000 * os.getpid() + self._steps) % 4096:]
+        """Gives a sixteenth of the tensors a random gradient, so that the optimizer takes little
+        CPU time.
+        """
+        noise = self._noise[(1000 * os.getpid() + self._steps) % 4096 :]
         for k, p in enumerate(self):
-            p.grad = noise[:p.numel()].view_as(p) if (k + self._steps) % 16 == 0 else None
+            p.grad = noise[: p.numel()].view_as(p) if (k + self._steps) % 16 == 0 else None
         self._steps += 1

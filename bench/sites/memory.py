@@ -1,8 +1,11 @@
-"""Measures the memory and the transfers of a site that trains 124M parameters with `auto`. Prints the result as JSON.
+"""Measures the memory and the transfers of a site that trains 124M parameters with `auto`.
 
-The site joins a job whose other site only simulates its steps. Memory is the peak resident set of the site's largest rank, minus
-that of the same script without tacit. The state is on the "device", so the code path is that of a GPU without Triton. That is
-slow on a CPU, so the plan is fixed and the sites run in lockstep.
+Prints the result as JSON.
+
+The site joins a job whose other site only simulates its steps. Memory is the peak resident set of
+the site's largest rank, minus that of the same script without tacit. The state is on the "device",
+so the code path is that of a GPU without Triton. That is slow on a CPU, so the plan is fixed and
+the sites run in lockstep.
 """
 
 import collections
@@ -30,7 +33,13 @@ WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 3
 PLAN = tempfile.NamedTemporaryFile("w", buffering=1)  # noqa: SIM115
 print(json.dumps({"type": "period", "to": 1, "bits": CONFIG["bits"], "overlaps": True}), file=PLAN)
 METHOD = tacit.Recipe("auto", schedule=f'auto(replay="{PLAN.name}")')
-OPTIONS = {"batch_size": 1, "min_sites": 2, "lockstep": True, "stall_timeout_s": 600, "heartbeat_timeout_s": 60}
+OPTIONS = {
+    "batch_size": 1,
+    "min_sites": 2,
+    "lockstep": True,
+    "stall_timeout_s": 600,
+    "heartbeat_timeout_s": 60,
+}
 
 
 def make_model(seed):
@@ -40,16 +49,24 @@ def make_model(seed):
 
 
 def count_transfers(rounds):
-    """Append the bytes of each pass that sends a round: its messages, its copies to and from the host, and its collectives."""
+    """Append the bytes of each pass that sends a round: its messages, its copies to and from the
+    host, and its collectives.
+    """
+
     def counted(function, key, size):
         def call(*args, **kwargs):
             counts[key] += size(*args)
             return function(*args, **kwargs)
+
         return call
 
     def send(state, model, original=ShardedState._send):
         source = state.next_send
-        message = sum(Term.view_of(term).data.nbytes for term in source.own[:source.own_count]) if source else 0
+        message = (
+            sum(Term.view_of(term).data.nbytes for term in source.own[: source.own_count])
+            if source
+            else 0
+        )
         counts.clear()
         original(state, model)
         rounds.append({"message": message, **counts})
@@ -58,7 +75,11 @@ def count_transfers(rounds):
     ShardedState._send = send
     _staging.copy = counted(_staging.copy, "host", lambda target, _: target.nbytes)
     for name in ("reduce", "broadcast"):
-        setattr(dist, name, counted(getattr(dist, name), "collectives", lambda tensor, *_: tensor.nbytes))
+        setattr(
+            dist,
+            name,
+            counted(getattr(dist, name), "collectives", lambda tensor, *_: tensor.nbytes),
+        )
 
 
 def peak():
@@ -67,7 +88,9 @@ def peak():
 
 def train(rank, uses_tacit, directory, results):
     enter_host(1)
-    dist.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=CONFIG["ranks"])
+    dist.init_process_group(
+        "gloo", f"file://{directory}/store", rank=rank, world_size=CONFIG["ranks"]
+    )
     model, rounds = make_model(1), []
     if CONFIG["parallel"] == "fsdp":
         for module in (*model, model):
@@ -76,7 +99,9 @@ def train(rank, uses_tacit, directory, results):
         model = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
     count_transfers(rounds)
-    site = uses_tacit and tacit.torch.Site(model, optimizer, METHOD, join=HOSTS[0], state_location="device", **OPTIONS)
+    site = uses_tacit and tacit.torch.Site(
+        model, optimizer, METHOD, join=HOSTS[0], state_location="device", **OPTIONS
+    )
     steps = 0
     while (len(rounds) if site else steps) < ROUNDS:
         optimizer.zero_grad()
@@ -86,8 +111,15 @@ def train(rank, uses_tacit, directory, results):
     training = peak()
     with site.shared_model() if site else contextlib.nullcontext():
         torch.save(model.state_dict(), os.devnull)
-    results.put({"training": training, "saving": peak(), "rounds": rounds[:ROUNDS], "rank": rank,
-                 "parameters": sum(p.numel() for p in model.parameters())})
+    results.put(
+        {
+            "training": training,
+            "saving": peak(),
+            "rounds": rounds[:ROUNDS],
+            "rank": rank,
+            "parameters": sum(p.numel() for p in model.parameters()),
+        }
+    )
     dist.barrier()
 
 
@@ -104,8 +136,12 @@ def simulate_steps():
 def run(uses_tacit):
     results = multiprocessing.SimpleQueue()
     with tempfile.TemporaryDirectory() as directory:
-        torch.multiprocessing.start_processes(train, (uses_tacit, directory, results), CONFIG["ranks"], start_method="fork")
-    return sorted((results.get() for _ in range(CONFIG["ranks"])), key=lambda result: result["rank"])
+        torch.multiprocessing.start_processes(
+            train, (uses_tacit, directory, results), CONFIG["ranks"], start_method="fork"
+        )
+    return sorted(
+        (results.get() for _ in range(CONFIG["ranks"])), key=lambda result: result["rank"]
+    )
 
 
 def main():
@@ -116,10 +152,20 @@ def main():
     ranks = run(True)
     messages = [one["message"] for one in ranks[0]["rounds"]]
     # A pass sends one message, and applies the previous round's.
-    print(json.dumps({**{key: max(a[key] - b[key] for a, b in zip(ranks, plain)) for key in ("training", "saving")},
-                      "parameters": ranks[0]["parameters"], "messages": sum(messages[-2:]),
-                      "host": sum(rank["rounds"][-1]["host"] for rank in ranks),
-                      "collectives": ranks[0]["rounds"][-1].get("collectives", 0)}))
+    print(
+        json.dumps(
+            {
+                **{
+                    key: max(a[key] - b[key] for a, b in zip(ranks, plain))
+                    for key in ("training", "saving")
+                },
+                "parameters": ranks[0]["parameters"],
+                "messages": sum(messages[-2:]),
+                "host": sum(rank["rounds"][-1]["host"] for rank in ranks),
+                "collectives": ranks[0]["rounds"][-1].get("collectives", 0),
+            }
+        )
+    )
 
 
 if __name__ == "__main__":

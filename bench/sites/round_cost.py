@@ -1,7 +1,10 @@
-"""Measures the CPU time of a round of `auto` at 124M parameters, in copies of the model. Prints the result as JSON.
+"""Measures the CPU time of a round of `auto` at 124M parameters, in copies of the model.
 
-Each site has one thread and sends a round in every step, in lockstep. The time is that of the whole process, so it includes the
-guard, validation and TLS. A step only adds noise to the weights and copies as many bytes, which is the unit; both are subtracted.
+Prints the result as JSON.
+
+Each site has one thread and sends a round in every step, in lockstep. The time is that of the whole
+process, so it includes the guard, validation and TLS. A step only adds noise to the weights and
+copies as many bytes, which is the unit; both are subtracted.
 """
 
 import json
@@ -17,15 +20,23 @@ import tacit.torch
 from harness import enter_host
 from memory import CONFIG, HOSTS, METHOD, OPTIONS, make_model
 
-WARM_UP, ROUNDS = 14, 16  # all rows have weights after the warm-up; one round in 16 also measures the model's norm
+# All rows have weights after the warm-up; one round in 16 also measures the model's norm.
+WARM_UP, ROUNDS = 14, 16
 
 
 def train(index, model, noise, turn, results):
     enter_host(index)
     optimizer, target, steps = torch.optim.AdamW(model.parameters()), noise.clone(), []
-    for weights in model.parameters():  # for the row weights; without gradients, the optimizer does nothing
+    # For the row weights; without gradients, the optimizer does nothing.
+    for weights in model.parameters():
         optimizer.state[weights]["exp_avg_sq"] = torch.rand_like(weights)
-    with tacit.torch.Site(model, optimizer, METHOD, join=HOSTS[0] if index else None, **OPTIONS | {"min_sites": len(HOSTS)}) as site:
+    with tacit.torch.Site(
+        model,
+        optimizer,
+        METHOD,
+        join=HOSTS[0] if index else None,
+        **OPTIONS | {"min_sites": len(HOSTS)},
+    ) as site:
         site._driver._model.exchange = in_turn(turn, site._driver._model.exchange)
         for step in range(WARM_UP + ROUNDS):
             process_s, thread_s = time.process_time(), time.thread_time()
@@ -33,7 +44,7 @@ def train(index, model, noise, turn, results):
                 target.copy_(noise)
                 copy_s = time.thread_time() - thread_s
                 for weights in model.parameters():
-                    weights += noise[100 * index + step:][:weights.numel()].view_as(weights)
+                    weights += noise[100 * index + step :][: weights.numel()].view_as(weights)
             script_s = time.thread_time() - thread_s
             optimizer.step()
             steps.append((time.process_time() - process_s - script_s, copy_s))
@@ -42,9 +53,11 @@ def train(index, model, noise, turn, results):
 
 def in_turn(turn, function):
     """Real sites do not compete for a cache and for memory bandwidth."""
+
     def call(*arguments):
         with turn:
             return function(*arguments)
+
     return call
 
 
@@ -53,9 +66,18 @@ def main():
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
     model, results = make_model(0), multiprocessing.SimpleQueue()
     noise = 1e-4 * torch.randn(sum(p.numel() for p in model.parameters()))
-    torch.multiprocessing.start_processes(train, (model, noise, multiprocessing.Lock(), results), CONFIG["sites"], start_method="fork")
+    torch.multiprocessing.start_processes(
+        train, (model, noise, multiprocessing.Lock(), results), CONFIG["sites"], start_method="fork"
+    )
     round_s, copy_s = zip(*(step for _ in HOSTS for step in results.get()))
-    print(json.dumps({"round_s": round(statistics.fmean(round_s), 4), "copy_s": round(statistics.median(copy_s), 4)}))
+    print(
+        json.dumps(
+            {
+                "round_s": round(statistics.fmean(round_s), 4),
+                "copy_s": round(statistics.median(copy_s), 4),
+            }
+        )
+    )
 
 
 main()

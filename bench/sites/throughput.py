@@ -1,4 +1,7 @@
-"""Compares the rate at which two sites average a large model with iperf3's, inside scripts/hosts. Prints the result as JSON."""
+"""Compares the rate at which two sites average a large model with iperf3's, inside scripts/hosts.
+
+Prints the result as JSON.
+"""
 
 import json
 import multiprocessing
@@ -17,21 +20,46 @@ HOSTS, WIDTH, ROUNDS, IPERF_S = os.environ["TACIT_HOSTS"].split(), 5000, 4, 20
 
 def iperf_mbit_per_s():
     """Returns the mean of both directions, which send at the same time."""
-    with subprocess.Popen(["on-host", "1", "iperf3", "--server", "--one-off"], stdout=subprocess.DEVNULL):
+    with subprocess.Popen(
+        ["on-host", "1", "iperf3", "--server", "--one-off"], stdout=subprocess.DEVNULL
+    ):
         time.sleep(1)
-        output = subprocess.check_output(["on-host", "2", "iperf3", "--client", HOSTS[0], "--bidir", "--json", "--omit=3",
-                                          f"--time={IPERF_S}"])
+        output = subprocess.check_output(
+            [
+                "on-host",
+                "2",
+                "iperf3",
+                "--client",
+                HOSTS[0],
+                "--bidir",
+                "--json",
+                "--omit=3",
+                f"--time={IPERF_S}",
+            ]
+        )
     totals = json.loads(output)["end"]
-    return (totals["sum_received"]["bits_per_second"] + totals["sum_received_bidir_reverse"]["bits_per_second"]) / 2e6
+    return (
+        totals["sum_received"]["bits_per_second"]
+        + totals["sum_received_bidir_reverse"]["bits_per_second"]
+    ) / 2e6
 
 
 def average(index, rate):
-    """Each round sends the model's size in each direction. The time includes all copies between rounds."""
+    """Each round sends the model's size in each direction.
+
+    The time includes all copies between rounds.
+    """
     enter_host(index)
     model = torch.nn.Linear(WIDTH, WIDTH, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=1), batch_size=1, join=HOSTS[0] if index else "",
-                          min_sites=2) as site:
+    with tacit.torch.Site(
+        model,
+        optimizer,
+        tacit.LocalSGD(period=1),
+        batch_size=1,
+        join=HOSTS[0] if index else "",
+        min_sites=2,
+    ) as site:
         finished_s = {}  # by the samples in the shared model
         while len(finished_s) < ROUNDS + 2:
             time.sleep(0.05)

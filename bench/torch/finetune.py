@@ -1,4 +1,5 @@
-"""Fine-tunes distilgpt2 on WikiText-2 with examples/finetune.py, and compares `auto` on a slow link with DDP and one worker.
+"""Fine-tunes distilgpt2 on WikiText-2 with examples/finetune.py, and compares `auto` on a slow link
+with DDP and one worker.
 
 The run of `auto` is killed and resumed. Results are cached, so an interrupted benchmark resumes.
 """
@@ -21,7 +22,13 @@ MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
 
 def launch(hosts, arguments, kill_after=None):
     """Runs the example, and returns its output."""
-    command = [*launcher_for(hosts), sys.executable, "-B", ROOT / "examples/finetune.py", *arguments]
+    command = [
+        *launcher_for(hosts),
+        sys.executable,
+        "-B",
+        ROOT / "examples/finetune.py",
+        *arguments,
+    ]
     output = ""
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
         for line in job.stdout:
@@ -36,30 +43,57 @@ def launch(hosts, arguments, kill_after=None):
 
 def train_on_hosts(method, steps, model):
     """Runs inside of scripts/hosts."""
-    hosts, data = os.environ["TACIT_HOSTS"].split(), Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
+    hosts, data = (
+        os.environ["TACIT_HOSTS"].split(),
+        Path(os.environ["TACIT_DATA"], "wikitext-2").resolve(),
+    )
     save_every, start_s = max(1, steps // 2), time.monotonic()
     with tempfile.TemporaryDirectory() as directory:
-        arguments = [data / "train.txt", data / "valid.txt", f"--model={model}", f"--out={directory}", f"--steps={steps}",
-                     f"--save-every={save_every}", *([] if method == "auto" else ["--ddp"])]
+        arguments = [
+            data / "train.txt",
+            data / "valid.txt",
+            f"--model={model}",
+            f"--out={directory}",
+            f"--steps={steps}",
+            f"--save-every={save_every}",
+            *([] if method == "auto" else ["--ddp"]),
+        ]
         output = launch(hosts, arguments, kill_after=save_every + 2) if method == "auto" else ""
         output += launch(hosts, arguments)
-    times = [float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)]
-    return {"loss": float(re.search(r"validation loss (\S+)", output)[1]), "step_s": statistics.fmean(times or [0]),
-            "time_s": round(time.monotonic() - start_s), "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0])}
+    times = [
+        float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)
+    ]
+    return {
+        "loss": float(re.search(r"validation loss (\S+)", output)[1]),
+        "step_s": statistics.fmean(times or [0]),
+        "time_s": round(time.monotonic() - start_s),
+        "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0]),
+    }
 
 
 def measure(cache, method, steps, model, rate=None):
     key = f"{method} steps={steps}"
     if key not in cache.results:
-        result = on_hosts(1 if method == "one-worker" else 2, slow_link(rate) if rate else [], __file__, "--train", method,
-                          "--steps", steps, "--model", model)
+        result = on_hosts(
+            1 if method == "one-worker" else 2,
+            slow_link(rate) if rate else [],
+            __file__,
+            "--train",
+            method,
+            "--steps",
+            steps,
+            "--model",
+            model,
+        )
         cache.add(key, {**result, "bit_per_s": rate})
     return cache.results[key]
 
 
 def main():
     parser = argparse.ArgumentParser("scripts/bench finetune", description=__doc__)
-    parser.add_argument("--steps", type=int, default=300, help="steps of 512 tokens per host (default: %(default)s)")
+    parser.add_argument(
+        "--steps", type=int, default=300, help="steps of 512 tokens per host (default: %(default)s)"
+    )
     parser.add_argument("--train", help=argparse.SUPPRESS)
     parser.add_argument("--model", help=argparse.SUPPRESS)
     arguments, cache = parse_with_cache(parser, "finetune")
@@ -74,16 +108,30 @@ def main():
     initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
     ddp = measure(cache, "ddp", arguments.steps, model)
     # Between two hosts, an all-reduce sends the model once in each direction.
-    auto = measure(cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * alone["step_s"]))
+    auto = measure(
+        cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * alone["step_s"])
+    )
 
-    print("| Run | Validation loss | MB sent per host | Seconds per step | Seconds |\n| --- | --: | --: | --: | --: |")
+    print(
+        "| Run | Validation loss | MB sent per host | Seconds per step | Seconds |\n| --- | --: "
+        "| --: | --: | --: |"
+    )
     print(f"| Pretrained model | {initial['loss']:.3f} | | | |")
     print(f"| DDP, unlimited link | {ddp['loss']:.3f} | {ddp['bytes'] / 1e6:,.0f} | | |")
-    for name, run in {"One worker": alone, f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto}.items():
-        print(f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} | {run['time_s']:,} |")
-    print(f"\nCompared with DDP, the loss of auto differs by {auto['loss'] / ddp['loss'] - 1:+.2%}, and it sends "
-          f"{ddp['bytes'] / auto['bytes']:.0f} times fewer bytes. It recovers "
-          f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage over one worker.")
+    for name, run in {
+        "One worker": alone,
+        f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto,
+    }.items():
+        print(
+            f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} | "
+            f"{run['time_s']:,} |"
+        )
+    print(
+        f"\nCompared with DDP, the loss of auto differs by {auto['loss'] / ddp['loss'] - 1:+.2%}, "
+        f"and it sends {ddp['bytes'] / auto['bytes']:.0f} times fewer bytes. It recovers "
+        f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage "
+        "over one worker."
+    )
 
 
 if __name__ == "__main__":

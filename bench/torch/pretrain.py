@@ -1,4 +1,6 @@
-"""Pretrains transformers on four corpora, with sites on rate-limited TCP links. Times include joining the job and ending it.
+"""Pretrains transformers on four corpora, with sites on rate-limited TCP links.
+
+Times include joining the job and ending it.
 
 real    11M parameters on two sites with one core each, at R = 100, against one machine and torchft's DiLoCo (40 minutes)
 padded  the workload `corpora` of the efficiency benchmark on four sites, at R = 30, with padded steps (10 minutes)
@@ -22,8 +24,12 @@ from time_to_loss import describe, overran, print_table
 
 TUNING_STEPS, STEPS = 320, 960
 LRS = (0.00025, 0.0005, 0.001, 0.002)
-# Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period makes them wait.
-DILOCO = [{"period": 80, "fragments": 4, "delay": 19, "momentum": momentum} for momentum in (0.3, 0.6, 0.8, 0.9)]
+# Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period
+# makes them wait.
+DILOCO = [
+    {"period": 80, "fragments": 4, "delay": 19, "momentum": momentum}
+    for momentum in (0.3, 0.6, 0.8, 0.9)
+]
 
 
 def measure(cache, workload, method, hosts=1, link=(), seed=0, **setting):
@@ -31,14 +37,24 @@ def measure(cache, workload, method, hosts=1, link=(), seed=0, **setting):
     if (key := describe(config)) not in cache.results:
         print(key, file=sys.stderr)
         config |= {"backend": "", "untimed": -1, "eval_stride": 4 if workload == "gpt-11m" else 1}
-        cache.add(key, on_hosts(hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config)))
+        cache.add(
+            key,
+            on_hosts(
+                hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config)
+            ),
+        )
     return cache.results[key]
 
 
 def alone(cache, workload, settings):
-    """Trains on one host each, two at a time. With `batches`, that takes the steps of synchronous training on as many hosts."""
+    """Trains on one host each, two at a time.
+
+    With `batches`, that takes the steps of synchronous training on as many hosts.
+    """
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(lambda setting: measure(cache, workload, "one-worker", **setting), settings))
+        return list(
+            pool.map(lambda setting: measure(cache, workload, "one-worker", **setting), settings)
+        )
 
 
 def link_for(ratio, parameters, step_s):
@@ -46,52 +62,118 @@ def link_for(ratio, parameters, step_s):
 
 
 def real(cache):
-    trials = [{"batches": batches, "lr": lr, "steps": TUNING_STEPS} for batches in (2, 1) for lr in LRS]
-    ranked = sorted(zip(trials, alone(cache, "gpt-11m", trials)), key=lambda trial: trial[1]["loss"])
-    lr, own_lr = (next(trial["lr"] for trial, _ in ranked if trial["batches"] == batches) for batches in (2, 1))
+    trials = [
+        {"batches": batches, "lr": lr, "steps": TUNING_STEPS} for batches in (2, 1) for lr in LRS
+    ]
+    ranked = sorted(
+        zip(trials, alone(cache, "gpt-11m", trials)), key=lambda trial: trial[1]["loss"]
+    )
+    lr, own_lr = (
+        next(trial["lr"] for trial, _ in ranked if trial["batches"] == batches)
+        for batches in (2, 1)
+    )
     lengths = STEPS, 2 * TUNING_STEPS, TUNING_STEPS
-    one, *synchronous = alone(cache, "gpt-11m", [{"batches": 1, "lr": own_lr, "steps": STEPS},
-                                                 *({"batches": 2, "lr": lr, "steps": steps} for steps in lengths)])
+    one, *synchronous = alone(
+        cache,
+        "gpt-11m",
+        [
+            {"batches": 1, "lr": own_lr, "steps": STEPS},
+            *({"batches": 2, "lr": lr, "steps": steps} for steps in lengths),
+        ],
+    )
     step_s = one["time_s"] / STEPS
     curve = [{**run, "time_s": steps * step_s} for steps, run in zip(lengths, synchronous)]
 
     def on_sites(method, steps, **setting):
-        return measure(cache, "gpt-11m", method, 2, link_for(100, one["parameters"], step_s), lr=lr, steps=steps, **setting)
+        return measure(
+            cache,
+            "gpt-11m",
+            method,
+            2,
+            link_for(100, one["parameters"], step_s),
+            lr=lr,
+            steps=steps,
+            **setting,
+        )
 
-    rows = {f"Synchronous, infinitely fast link, lr={lr}": curve[0], "auto": on_sites("auto", STEPS)}
+    rows = {
+        f"Synchronous, infinitely fast link, lr={lr}": curve[0],
+        "auto": on_sites("auto", STEPS),
+    }
     diloco = min(DILOCO, key=lambda setting: on_sites("torchft", TUNING_STEPS, **setting)["loss"])
     rows[f"torchft DiLoCo, {describe(diloco)}"] = on_sites("torchft", STEPS, **diloco)
-    rows |= {f"One machine, lr={own_lr}": one, f"One machine, twice the batch, lr={lr}": synchronous[0]}
+    rows |= {
+        f"One machine, lr={own_lr}": one,
+        f"One machine, twice the batch, lr={lr}": synchronous[0],
+    }
     # Longer runs may prefer a lower rate than the trials.
     longer = [{"lr": own_lr / 2, "steps": steps} for steps in (STEPS, STEPS + 2 * TUNING_STEPS)]
-    rows |= {f"One machine, {describe(setting)}": run for setting, run in zip(longer, alone(cache, "gpt-11m", longer))}
-    print_table(["Method", "Loss", "Seconds", "MB sent", "Efficiency"],
-                ([name, f"{run['loss']:.3f}", f"{run['time_s']:.0f}", f"{run['bytes'] / 1e6:.0f}", summarize([relative_time(run, curve)])]
-                 for name, run in rows.items()))
+    rows |= {
+        f"One machine, {describe(setting)}": run
+        for setting, run in zip(longer, alone(cache, "gpt-11m", longer))
+    }
+    print_table(
+        ["Method", "Loss", "Seconds", "MB sent", "Efficiency"],
+        (
+            [
+                name,
+                f"{run['loss']:.3f}",
+                f"{run['time_s']:.0f}",
+                f"{run['bytes'] / 1e6:.0f}",
+                summarize([relative_time(run, curve)]),
+            ]
+            for name, run in rows.items()
+        ),
+    )
 
 
 def padded(cache):
     step_s, curve = 0.06, []
     for steps, lr in ((600, 0.008), (1000, 0.004)):  # as tuned by the efficiency benchmark
-        runs = alone(cache, "gpt-168k", [{"batches": 4, "lr": lr, "steps": steps, "seed": seed} for seed in range(5)])
-        curve.append({"loss": statistics.fmean(run["loss"] for run in runs), "time_s": steps * step_s})
+        runs = alone(
+            cache,
+            "gpt-168k",
+            [{"batches": 4, "lr": lr, "steps": steps, "seed": seed} for seed in range(5)],
+        )
+        curve.append(
+            {"loss": statistics.fmean(run["loss"] for run in runs), "time_s": steps * step_s}
+        )
     link = link_for(30, runs[0]["parameters"], step_s)
-    runs = [measure(cache, "gpt-168k", "auto", 4, link, seed, lr=lr, steps=steps, step_s=step_s) for seed in range(5)]
+    runs = [
+        measure(cache, "gpt-168k", "auto", 4, link, seed, lr=lr, steps=steps, step_s=step_s)
+        for seed in range(5)
+    ]
     if busy := "|".join(str(seed) for seed, run in enumerate(runs) if overran(run)):
-        sys.exit(f"The machine was too busy for the padding. Repeat with --rerun '168k method=auto seed=({busy})'.")
+        sys.exit(
+            "The machine was too busy for the padding. Repeat with --rerun '168k method=auto "
+            f"seed=({busy})'."
+        )
     efficiencies = [relative_time(run, curve) for run in runs]
-    print_table(["Seed", "Loss", "Seconds", "Seconds beyond the padding", "Efficiency"],
-                ([seed, run["loss"], run["time_s"], run["overrun_s"], summarize([efficiencies[seed]])] for seed, run in enumerate(runs)))
-    print(f"\nMean efficiency: {summarize(efficiencies)}. Synchronous training ends at a loss of {curve[-1]['loss']:.3f}.")
+    print_table(
+        ["Seed", "Loss", "Seconds", "Seconds beyond the padding", "Efficiency"],
+        (
+            [seed, run["loss"], run["time_s"], run["overrun_s"], summarize([efficiencies[seed]])]
+            for seed, run in enumerate(runs)
+        ),
+    )
+    print(
+        f"\nMean efficiency: {summarize(efficiencies)}. Synchronous training ends at a loss of "
+        f"{curve[-1]['loss']:.3f}."
+    )
 
 
 def main():
     parts = {"real": real, "padded": padded}
-    parser = argparse.ArgumentParser("scripts/bench pretrain", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "scripts/bench pretrain", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("part", choices=parts, nargs="?", default="real")
     arguments, cache = parse_with_cache(parser, "pretrain")
     if "TACIT_DATA" not in os.environ:
-        sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/ and warandpeace/.")
+        sys.exit(
+            "Set TACIT_DATA to the directory that contains tinyshakespeare/, wikitext-2/ and "
+            "warandpeace/."
+        )
     if arguments.rerun:
         cache.drop(arguments.rerun)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)

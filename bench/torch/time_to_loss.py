@@ -1,7 +1,9 @@
-"""Trains from PyTorch on four hosts with rate-limited TCP links, and compares `auto` with other methods and with the simulator.
+"""Trains from PyTorch on four hosts with rate-limited TCP links, and compares `auto` with other
+methods and with the simulator.
 
-R is the time of a float32 all-reduce of the trainable parameters divided by the compute time of a step, which a sleep pads to a
-fixed length. Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
+R is the time of a float32 all-reduce of the trainable parameters divided by the compute time of a
+step, which a sleep pads to a fixed length. Results are cached, so an interrupted benchmark resumes.
+See docs/results/benchmarks.md.
 """
 
 import argparse
@@ -24,35 +26,67 @@ NODES, RTT_MS = 4, 50
 TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
 MAX_OVERRUN, ATTEMPTS = 0.02, 3  # of a run's time; see overran()
 STEP_S = {"transformer": 0.05, "lora": 0.1}
-LRS = {("transformer", "ddp"): (0.004, 0.008, 0.016), ("lora", "ddp"): (0.002, 0.004, 0.008),
-       ("lora", "one-worker"): (0.001, 0.002, 0.004)}
+LRS = {
+    ("transformer", "ddp"): (0.004, 0.008, 0.016),
+    ("lora", "ddp"): (0.002, 0.004, 0.008),
+    ("lora", "one-worker"): (0.001, 0.002, 0.004),
+}
 
-# The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own learning-rate schedule.
+# The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own
+# learning-rate schedule.
 TARGET_STEPS, LENGTHS = 768, (512, 768, 1024, 1536, 2048, 3072)
 AUTO_STEPS, PEER_STEPS = 1024, 2048  # the first lengths to try
-AUTO = {"auto": {"backend": ""}, "auto-tcp": {}}  # the default pacing by time, and lockstep as in the simulator
-NAMES = {"auto": "tacit auto", "auto-tcp": "tacit auto, lockstep", "one-worker": "One worker", "ddp": "DDP",
-         "powersgd": "DDP with PowerSGD", "post-local": "PostLocalSGD", "torchft": "torchft DiLoCo"}
+# The default pacing by time, and lockstep as in the simulator.
+AUTO = {"auto": {"backend": ""}, "auto-tcp": {}}
+NAMES = {
+    "auto": "tacit auto",
+    "auto-tcp": "tacit auto, lockstep",
+    "one-worker": "One worker",
+    "ddp": "DDP",
+    "powersgd": "DDP with PowerSGD",
+    "post-local": "PostLocalSGD",
+    "torchft": "torchft DiLoCo",
+}
 
 
 def peer_settings(periods, diloco):
-    return {"one-worker": [{"lr": lr} for lr in (0.008, 0.004, 0.002)], "ddp": [{}],
-            "powersgd": [{"rank": rank} for rank in (2, 1, 4)], "post-local": [{"period": period} for period in periods],
-            "torchft": [dict(zip(("period", "fragments", "delay"), setting), momentum=0.6) for setting in diloco]}
+    return {
+        "one-worker": [{"lr": lr} for lr in (0.008, 0.004, 0.002)],
+        "ddp": [{}],
+        "powersgd": [{"rank": rank} for rank in (2, 1, 4)],
+        "post-local": [{"period": period} for period in periods],
+        "torchft": [
+            dict(zip(("period", "fragments", "delay"), setting), momentum=0.6) for setting in diloco
+        ],
+    }
 
 
 # By R. An all-reduce takes about R steps, or a quarter of that for one of four fragments.
-PEERS = {30: peer_settings((64, 32, 128, 256), ((64, 4, 10), (32, 4, 7), (32, 1, 0))),
-         300: peer_settings((512, 256, 128), ((512, 4, 100), (256, 4, 63), (256, 1, 0)))}
+PEERS = {
+    30: peer_settings((64, 32, 128, 256), ((64, 4, 10), (32, 4, 7), (32, 1, 0))),
+    300: peer_settings((512, 256, 128), ((512, 4, 100), (256, 4, 63), (256, 1, 0))),
+}
 
 LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"
 LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 1, 2)
 LORA_SETTINGS = {
     "auto": [{"rtt_ms": 0}],
-    "sparseloco": [{"schedule": f"every({period})", "delay": period, "global_codec": f"chunk_topk(k={k},error_decay={decay})"}
-                   for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99), (2, 100, 0.99))],
-    "streaming-diloco": [{"schedule": f"every({4 * delay})", "delay": delay, "outer": f"nesterov(lr={lr},momentum={momentum})"}
-                         for delay, lr, momentum in ((3, 0.7, 0.6), (3, 1, 0.3), (5, 1, 0.6))],
+    "sparseloco": [
+        {
+            "schedule": f"every({period})",
+            "delay": period,
+            "global_codec": f"chunk_topk(k={k},error_decay={decay})",
+        }
+        for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99), (2, 100, 0.99))
+    ],
+    "streaming-diloco": [
+        {
+            "schedule": f"every({4 * delay})",
+            "delay": delay,
+            "outer": f"nesterov(lr={lr},momentum={momentum})",
+        }
+        for delay, lr, momentum in ((3, 0.7, 0.6), (3, 1, 0.3), (5, 1, 0.6))
+    ],
 }
 
 
@@ -84,27 +118,55 @@ def without(config, *keys):
 
 
 def overran(result):
-    """Returns whether the machine was too busy to finish the steps within their padding, which makes the time meaningless."""
+    """Returns whether the machine was too busy to finish the steps within their padding, which
+    makes the time meaningless.
+    """
     return "time_s" in result and result["overrun_s"] > MAX_OVERRUN * result["time_s"]
 
 
 def simulated_s(config, parameters, bit_per_s):
-    """Returns the time of a run of `auto` in the simulator, including calibration. It depends only on the model's size."""
+    """Returns the time of a run of `auto` in the simulator, including calibration.
+
+    It depends only on the model's size.
+    """
     backend = f"sim(nodes={NODES},step_ms={1e3 * config['step_s']},gbit_per_s={bit_per_s / 1e9},latency_us={500 * config['rtt_ms']})"
     with tempfile.TemporaryDirectory() as directory:
-        run = output_of(os.environ["TACIT_PROGRAM"], "run", "--method", "auto", "--task", f"quadratic(dim={parameters})", "--inner",
-                        "adamw(lr=0.001)", "--backend", backend, "--steps", config["steps"], "--out", directory, "--json")
+        run = output_of(
+            os.environ["TACIT_PROGRAM"],
+            "run",
+            "--method",
+            "auto",
+            "--task",
+            f"quadratic(dim={parameters})",
+            "--inner",
+            "adamw(lr=0.001)",
+            "--backend",
+            backend,
+            "--steps",
+            config["steps"],
+            "--out",
+            directory,
+            "--json",
+        )
     return round(run["time_s"], 2)
 
 
 class Runs:
-    """The runs of one workload, cached by their configuration. Without a `ratio`, a run is neither throttled nor padded."""
+    """The runs of one workload, cached by their configuration.
+
+    Without a `ratio`, a run is neither throttled nor padded.
+    """
 
     def __init__(self, workload, cache, only):
         self.workload, self.cache, self.only, self.step_s = workload, cache, only, STEP_S[workload]
 
     def get(self, method, seed=0, **setting):
-        config = {"workload": self.workload, "method": method, "seed": seed, **dict(sorted(setting.items()))}
+        config = {
+            "workload": self.workload,
+            "method": method,
+            "seed": seed,
+            **dict(sorted(setting.items())),
+        }
         if "ratio" in config:
             config["step_s"] = self.step_s
         key = describe(config)
@@ -122,18 +184,24 @@ class Runs:
         hosts, link = 1 if config["method"] == "one-worker" else NODES, []
         if "ratio" in config:
             parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
-            bit_per_s = round(2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s))
+            bit_per_s = round(
+                2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s)
+            )
             link = slow_link(bit_per_s, config.get("rtt_ms", 0))
         if self.workload == "lora":
             os.environ["PRETRAINED"] = download(LORA_MODEL)
-        result = on_hosts(hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config))
+        result = on_hosts(
+            hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config)
+        )
         if config["method"] == "auto":
             result["simulated_s"] = simulated_s(config, parameters, bit_per_s)
         return result
 
     def tune(self, method, steps):
         """Returns the best learning rate and its loss."""
-        losses = {lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload, method]}
+        losses = {
+            lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload, method]
+        }
         return min(losses.items(), key=lambda entry: entry[1])
 
 
@@ -147,17 +215,32 @@ def reach(target, run_of, start):
 
 
 def measure_auto(runs, ratio, rtt_ms, **setting):
-    """Returns the result of `auto`, which adapts to the link and so must run on it from start to end."""
+    """Returns the result of `auto`, which adapts to the link and so must run on it from start to
+    end.
+    """
     lr, target = runs.tune("ddp", TARGET_STEPS)
-    curve = reach(target, lambda steps: runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms, **setting), AUTO_STEPS)
+    curve = reach(
+        target,
+        lambda steps: runs.get("auto", lr=lr, steps=steps, ratio=ratio, rtt_ms=rtt_ms, **setting),
+        AUTO_STEPS,
+    )
     return Result(time_to(target, curve), {"lr": lr}, curve, {**curve[0], "steps": AUTO_STEPS})
 
 
 def measure_setting(runs, method, setting, best):
-    """Returns the better of `best` and a peer's setting. Its loss does not depend on the link, so only steps are timed there."""
+    """Returns the better of `best` and a peer's setting.
+
+    Its loss does not depend on the link, so only steps are timed there.
+    """
     target, period = runs.tune("ddp", TARGET_STEPS)[1], setting.get("period", 1)
     untimed, timed = period if method == "torchft" else 2, period * math.ceil(TIMED_STEPS / period)
-    timing = runs.get(method, **without(setting, "lr", "momentum"), lr=TIMED_LR, steps=untimed + timed, untimed=untimed)
+    timing = runs.get(
+        method,
+        **without(setting, "lr", "momentum"),
+        lr=TIMED_LR,
+        steps=untimed + timed,
+        untimed=untimed,
+    )
     step_s, setting = timing["time_s"] / timed, without(setting, "ratio")
 
     def run_of(length):
@@ -184,7 +267,11 @@ def measure_peer(runs, method, ratio):
 
 
 def print_table(headers, rows):
-    print("", *(f"| {' | '.join(map(str, row))} |" for row in (headers, ["---"] * len(headers), *rows)), sep="\n")
+    print(
+        "",
+        *(f"| {' | '.join(map(str, row))} |" for row in (headers, ["---"] * len(headers), *rows)),
+        sep="\n",
+    )
 
 
 def format_time(time_s):
@@ -196,50 +283,101 @@ def chart(results):
     left, width, panel, row_height = 150, 250, 320, 26
     right, bottom = left + len(PEERS) * panel, 62 + row_height * len(NAMES)
     scale = width / (7 * min(result.time_s.value for result in results.values()))
-    parts = [f'<text x="{left}" y="22" font-size="15">Seconds to the same loss: four hosts over TCP, steps padded to 50 ms</text>']
+    parts = [
+        f'<text x="{left}" y="22" font-size="15">Seconds to the same loss: four hosts over TCP, steps padded to 50 ms</text>'
+    ]
     for k, name in enumerate(NAMES.values()):
-        parts.append(f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>')
+        parts.append(
+            f'<text x="{left - 8}" y="{76 + row_height * k}" text-anchor="end">{name}</text>'
+        )
     for column, ratio in enumerate(PEERS):
         x = left + column * panel
-        parts.append(f'<text x="{x}" y="50" font-weight="bold">An all-reduce takes {ratio} steps</text>')
+        parts.append(
+            f'<text x="{x}" y="50" font-weight="bold">An all-reduce takes {ratio} steps</text>'
+        )
         for k, method in enumerate(NAMES):
             if result := results.get((ratio, method)):
                 y, length = 62 + row_height * k, round(min(width, scale * result.time_s.value), 1)
                 color = "#d55e00" if method in AUTO else "#8a8a8a"
-                parts += [f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{color}"/>',
-                          f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>']
+                parts += [
+                    f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{color}"/>',
+                    f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>',
+                ]
                 if length == width:
-                    parts.append(f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" stroke-width="5"/>')
-    return (f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {right} {bottom}" width="{right}" height="{bottom}" '
-            'font-family="sans-serif" font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
-            + "\n".join(parts) + "\n</svg>\n")
+                    parts.append(
+                        f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" stroke-width="5"/>'
+                    )
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {right} {bottom}" width="{right}" height="{bottom}" '
+        'font-family="sans-serif" font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
+        + "\n".join(parts)
+        + "\n</svg>\n"
+    )
 
 
 def report_transformer(runs):
     lr, target = runs.tune("ddp", TARGET_STEPS)
-    print(f"\nTransformer: DDP reaches a loss of {target:.3f} in {TARGET_STEPS} steps, with a learning rate of {lr}.")
+    print(
+        f"\nTransformer: DDP reaches a loss of {target:.3f} in {TARGET_STEPS} steps, with a "
+        f"learning rate of {lr}."
+    )
     results, accuracy = {}, []
     for ratio, method in itertools.product(PEERS, NAMES):
         with unless_missing(f"{method} at R = {ratio}"):
-            if result := measure_auto(runs, ratio, 0, **AUTO[method]) if method in AUTO else measure_peer(runs, method, ratio):
+            if (
+                result := measure_auto(runs, ratio, 0, **AUTO[method])
+                if method in AUTO
+                else measure_peer(runs, method, ratio)
+            ):
                 results[ratio, method] = result
-    print_table(["R", "Method", "Best setting", "ms per step", "kB per step", "Seconds"],
-                ([ratio, NAMES[method], describe(setting), f"{1e3 * run['time_s'] / run['steps']:,.0f}",
-                  f"{run['bytes'] / run['steps'] / 1e3:.1f}", format_time(time_s)]
-                 for (ratio, method), (time_s, setting, _, run) in results.items()))
+    print_table(
+        ["R", "Method", "Best setting", "ms per step", "kB per step", "Seconds"],
+        (
+            [
+                ratio,
+                NAMES[method],
+                describe(setting),
+                f"{1e3 * run['time_s'] / run['steps']:,.0f}",
+                f"{run['bytes'] / run['steps'] / 1e3:.1f}",
+                format_time(time_s),
+            ]
+            for (ratio, method), (time_s, setting, _, run) in results.items()
+        ),
+    )
     for ratio, rtt_ms in itertools.product(PEERS, (0, RTT_MS)):
         with unless_missing(f"auto at R = {ratio} with a round trip of {rtt_ms} ms"):
             time_s, _, _, run = measure_auto(runs, ratio, rtt_ms)
-            accuracy.append([ratio, rtt_ms, f"{run['time_s']:.1f}", f"{run['simulated_s']:.1f}",
-                             f"{run['time_s'] / run['simulated_s'] - 1:+.0%}", format_time(time_s)])
-    print_table(["R", "Round trip, ms", f"Seconds for {AUTO_STEPS:,} steps", "Simulated", "Difference", "Seconds to the target"],
-                accuracy)
+            accuracy.append(
+                [
+                    ratio,
+                    rtt_ms,
+                    f"{run['time_s']:.1f}",
+                    f"{run['simulated_s']:.1f}",
+                    f"{run['time_s'] / run['simulated_s'] - 1:+.0%}",
+                    format_time(time_s),
+                ]
+            )
+    print_table(
+        [
+            "R",
+            "Round trip, ms",
+            f"Seconds for {AUTO_STEPS:,} steps",
+            "Simulated",
+            "Difference",
+            "Seconds to the target",
+        ],
+        accuracy,
+    )
     if results:
         (ROOT / "docs/images/time-to-loss.svg").write_text(chart(results))
 
 
 def report_lora(runs):
-    """Prints each method's efficiency, as defined by the efficiency benchmark. Settings are tuned on the first seed."""
+    """Prints each method's efficiency, as defined by the efficiency benchmark.
+
+    Settings are tuned on the first seed.
+    """
+
     def ideal(method, seed, lr, steps):
         return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * runs.step_s}
 
@@ -256,21 +394,38 @@ def report_lora(runs):
     for method in ("ddp", "one-worker", *LORA_SETTINGS):
         with unless_missing(f"{method} on lora"):
             settings = LORA_SETTINGS.get(method) or [{"lr": runs.tune(method, LORA_STEPS)[0]}]
-            best = max(settings, key=lambda setting: efficiency(0, measure(method, setting, 0)).value)
+            best = max(
+                settings, key=lambda setting: efficiency(0, measure(method, setting, 0)).value
+            )
             seeds = []
             for seed in LORA_SEEDS:
                 with unless_missing(f"seed {seed} of {method} on lora"):
                     run = measure(method, best, seed)
-                    seeds.append((Estimate(run["loss"]), Estimate(run["time_s"]), efficiency(seed, run)))
-            rows.append([method, describe(best), len(seeds), *map(summarize, zip(*seeds), (3, 1, 2))])
+                    seeds.append(
+                        (Estimate(run["loss"]), Estimate(run["time_s"]), efficiency(seed, run))
+                    )
+            rows.append(
+                [method, describe(best), len(seeds), *map(summarize, zip(*seeds), (3, 1, 2))]
+            )
     print_table(["Method", "Setting", "Seeds", "Loss", "Seconds", "Efficiency"], rows)
 
 
 def main():
     reports = {"transformer": report_transformer, "lora": report_lora}
     parser = argparse.ArgumentParser("scripts/bench time-to-loss", description=__doc__)
-    parser.add_argument("--only", default="", metavar="PATTERN", help="measure only runs whose key matches this regular expression")
-    parser.add_argument("--report", dest="only", action="store_const", const="^$", help="only report the cached results")
+    parser.add_argument(
+        "--only",
+        default="",
+        metavar="PATTERN",
+        help="measure only runs whose key matches this regular expression",
+    )
+    parser.add_argument(
+        "--report",
+        dest="only",
+        action="store_const",
+        const="^$",
+        help="only report the cached results",
+    )
     arguments, cache = parse_with_cache(parser, "time-to-loss")
     if arguments.only != "^$" and "TACIT_DATA" not in os.environ:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/.")

@@ -1,4 +1,7 @@
-"""One run of time_to_loss.py or pretrain.py, inside scripts/hosts. Trains with one rank per host and prints the result as JSON."""
+"""One run of time_to_loss.py or pretrain.py, inside scripts/hosts.
+
+Trains with one rank per host and prints the result as JSON.
+"""
 
 import json
 import math
@@ -31,85 +34,155 @@ EVAL_SEQUENCES = 3000
 
 
 class Lora(nn.Module):
-    """A pretrained BERT with LoRA adapters. It predicts every seventh token, among those of the text, which shortens a step."""
+    """A pretrained BERT with LoRA adapters.
+
+    It predicts every seventh token, among those of the text, which shortens a step.
+    """
 
     BATCH = 4
 
     def __init__(self, text):
         from peft import LoraConfig, get_peft_model
         from transformers import AutoTokenizer, BertForMaskedLM
+
         super().__init__()
         self.tokenizer = AutoTokenizer.from_pretrained(os.environ["PRETRAINED"])
-        self.vocabulary, self.tokens = torch.tensor(self.tokenizer.encode(text)).unique(return_inverse=True)
+        self.vocabulary, self.tokens = torch.tensor(self.tokenizer.encode(text)).unique(
+            return_inverse=True
+        )
         pretrained = BertForMaskedLM.from_pretrained(os.environ["PRETRAINED"]).requires_grad_(False)
-        self.bert = get_peft_model(pretrained.bert, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear"))
-        self.transform, decoder = pretrained.cls.predictions.transform, pretrained.get_output_embeddings()
+        self.bert = get_peft_model(
+            pretrained.bert, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear")
+        )
+        self.transform, decoder = (
+            pretrained.cls.predictions.transform,
+            pretrained.get_output_embeddings(),
+        )
         self.decoder = decoder.weight[self.vocabulary], decoder.bias[self.vocabulary]
 
     def forward(self, sequences):
         inputs, masked = self.vocabulary[sequences], slice(5, -1, 7)
         inputs[:, 0], inputs[:, -1] = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
         inputs[:, masked] = self.tokenizer.mask_token_id
-        logits = functional.linear(self.transform(self.bert(inputs).last_hidden_state[:, masked]), *self.decoder)
+        logits = functional.linear(
+            self.transform(self.bert(inputs).last_hidden_state[:, masked]), *self.decoder
+        )
         return functional.cross_entropy(logits.flatten(0, 1), sequences[:, masked].flatten())
 
 
 def ddp(config, model, optimizer):
     parallel = DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
     if config.method == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=config.rank, start_powerSGD_iter=2)
+        state = powerSGD_hook.PowerSGDState(
+            None, matrix_approximation_rank=config.rank, start_powerSGD_iter=2
+        )
         parallel.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return parallel, optimizer
 
 
 def post_local(config, model, optimizer):
-    """Averages after the last step of each period. There is no synchronous phase, since each of its steps would cost R steps."""
-    return model, PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(config.period, warmup_steps=config.period - 1))
+    """Averages after the last step of each period.
+
+    There is no synchronous phase, since each of its steps would cost R steps.
+    """
+    return model, PostLocalSGDOptimizer(
+        optimizer, PeriodicModelAverager(config.period, warmup_steps=config.period - 1)
+    )
 
 
 def torchft_diloco(config, model, optimizer):
-    """Uses one replica group per rank. With several fragments and a delay, this is Streaming DiLoCo."""
+    """Uses one replica group per rank.
+
+    With several fragments and a delay, this is Streaming DiLoCo.
+    """
     rank, host = dist.get_rank(), HOSTS[dist.get_rank()]
-    lighthouse = LighthouseServer(bind=f"0.0.0.0:{PORT + 1}", min_replicas=len(HOSTS)) if rank == 0 else None
+    lighthouse = (
+        LighthouseServer(bind=f"0.0.0.0:{PORT + 1}", min_replicas=len(HOSTS)) if rank == 0 else None
+    )
     dist.barrier()
     store = dist.TCPStore(host, PORT + 2, is_master=True, wait_for_workers=False)
-    manager = Manager(ProcessGroupGloo(), None, None, len(HOSTS), use_async_quorum=False, rank=0, world_size=1, store_addr=host,
-                      store_port=PORT + 2, hostname=host, replica_id=str(rank), init_sync=False,
-                      lighthouse_addr=f"http://{HOSTS[0]}:{PORT + 1}")
+    manager = Manager(
+        ProcessGroupGloo(),
+        None,
+        None,
+        len(HOSTS),
+        use_async_quorum=False,
+        rank=0,
+        world_size=1,
+        store_addr=host,
+        store_port=PORT + 2,
+        hostname=host,
+        replica_id=str(rank),
+        init_sync=False,
+        lighthouse_addr=f"http://{HOSTS[0]}:{PORT + 1}",
+    )
     fragments = [nn.ParameterList() for _ in range(config.fragments)]
     for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
         min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
-    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=config.momentum, nesterov=True) for part in fragments]
-    diloco = DiLoCo(manager, fragments, optimizer, outer, config.period, use_bucketization=True, fragment_sync_delay=config.delay,
-                    fragment_update_alpha=0.5 if config.delay else 0)
+    outer = [
+        torch.optim.SGD(part.parameters(), lr=0.7, momentum=config.momentum, nesterov=True)
+        for part in fragments
+    ]
+    diloco = DiLoCo(
+        manager,
+        fragments,
+        optimizer,
+        outer,
+        config.period,
+        use_bucketization=True,
+        fragment_sync_delay=config.delay,
+        fragment_update_alpha=0.5 if config.delay else 0,
+    )
     optimizer.keep_alive = lighthouse, store, diloco.__enter__()
     return model, optimizer
 
 
 def make_site(config, model, optimizer):
-    keys = {key: value for key, value in vars(config).items() if key in ("schedule", "delay", "global_codec", "outer")}
-    return tacit.torch.Site(model, optimizer, tacit.Recipe(config.method, **keys), batch_size=model.BATCH, backend=config.backend)
+    keys = {
+        key: value
+        for key, value in vars(config).items()
+        if key in ("schedule", "delay", "global_codec", "outer")
+    }
+    return tacit.torch.Site(
+        model,
+        optimizer,
+        tacit.Recipe(config.method, **keys),
+        batch_size=model.BATCH,
+        backend=config.backend,
+    )
 
 
-PEERS = {"one-worker": lambda _, *unchanged: unchanged, "ddp": ddp, "powersgd": ddp, "post-local": post_local,
-         "torchft": torchft_diloco}
+PEERS = {
+    "one-worker": lambda _, *unchanged: unchanged,
+    "ddp": ddp,
+    "powersgd": ddp,
+    "post-local": post_local,
+    "torchft": torchft_diloco,
+}
 
 
 class Padding:
-    """Extends the forward pass, the backward pass and AdamW's update to `seconds`. A method's own work comes on top.
+    """Extends the forward pass, the backward pass and AdamW's update to `seconds`.
 
-    It sleeps before any method can send the last gradient, and assumes that the update takes as long as the previous one.
+    A method's own work comes on top.
+
+    It sleeps before any method can send the last gradient, and assumes that the update takes as
+    long as the previous one.
     """
 
     def __init__(self, adamw, seconds):
         self.seconds = seconds
         self.step_started = self.update_started = self.update_s = self.clip_s = self.overrun_s = 0.0
         if seconds:
-            torch.autograd.graph.register_multi_grad_hook(adamw.param_groups[0]["params"], self.sleep)
+            torch.autograd.graph.register_multi_grad_hook(
+                adamw.param_groups[0]["params"], self.sleep
+            )
             adamw.register_step_post_hook(self.after_update)
 
     def time_updates(self, adamw):
-        """Call this after creating a site, so that the time of its hook is not taken for that of the update."""
+        """Call this after creating a site, so that the time of its hook is not taken for that of
+        the update.
+        """
         adamw.register_step_pre_hook(self.before_update)
 
     def sleep(self, _gradients):
@@ -125,15 +198,23 @@ class Padding:
 
 
 def clock_and_bytes(barrier):
-    """Waits for all ranks without using the network. Returns the time and the bytes that this host's interface has sent."""
+    """Waits for all ranks without using the network.
+
+    Returns the time and the bytes that this host's interface has sent.
+    """
     barrier.wait()
     return time.monotonic(), sent_bytes()
 
 
 def train(config, model, rank, barrier):
     enter_host(rank)
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(HOSTS)), MASTER_ADDR=HOSTS[0], MASTER_PORT=str(PORT),
-                      GLOO_SOCKET_IFNAME="eth0")
+    os.environ.update(
+        RANK=str(rank),
+        WORLD_SIZE=str(len(HOSTS)),
+        MASTER_ADDR=HOSTS[0],
+        MASTER_PORT=str(PORT),
+        GLOO_SOCKET_IFNAME="eth0",
+    )
     if len(HOSTS) == 2:
         os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
     start_s, start_bytes = clock_and_bytes(barrier)  # unless some steps are untimed
@@ -145,7 +226,10 @@ def train(config, model, rank, barrier):
     site = None if config.method in PEERS else make_site(config, model, adamw)
     padding.time_updates(adamw)
     forward, optimizer = (model, adamw) if site else PEERS[config.method](config, model, adamw)
-    split, warmup = getattr(model, "split", len(model.tokens) * 9 // 10), min(100, config.steps // 5)
+    split, warmup = (
+        getattr(model, "split", len(model.tokens) * 9 // 10),
+        min(100, config.steps // 5),
+    )
     sequences = model.tokens[:split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(1000 * config.seed + rank)
 
@@ -156,7 +240,11 @@ def train(config, model, rank, barrier):
         cosine = 0.5 + 0.5 * math.cos(math.pi * max(0, step - warmup) / (config.steps - warmup))
         adamw.param_groups[0]["lr"] = config.lr * min((step + 1) / warmup, cosine)
         adamw.zero_grad()
-        forward(sequences[torch.randint(len(sequences), (config.batches * model.BATCH,), generator=generator)]).backward()
+        forward(
+            sequences[
+                torch.randint(len(sequences), (config.batches * model.BATCH,), generator=generator)
+            ]
+        ).backward()
         if isinstance(model, Gpt):
             begin = time.monotonic()
             nn.utils.clip_grad_norm_(parameters, 1, foreach=True)
@@ -167,27 +255,52 @@ def train(config, model, rank, barrier):
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:
-        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[:EVAL_SEQUENCES:config.eval_stride]
+        held_out = model.tokens[split:].unfold(0, CONTEXT + 1, CONTEXT)[
+            : EVAL_SEQUENCES : config.eval_stride
+        ]
         with torch.no_grad():
             loss = torch.stack([model(batch) for batch in held_out.split(20)]).mean().item()
-        result = {"parameters": sum(map(torch.numel, parameters)), "loss": round(loss, 4) if math.isfinite(loss) else math.inf}
+        result = {
+            "parameters": sum(map(torch.numel, parameters)),
+            "loss": round(loss, 4) if math.isfinite(loss) else math.inf,
+        }
         if padding.seconds or config.untimed < 0:
-            result.update(time_s=round(end_s - start_s, 2), overrun_s=round(padding.overrun_s, 2), bytes=end_bytes - start_bytes)
+            result.update(
+                time_s=round(end_s - start_s, 2),
+                overrun_s=round(padding.overrun_s, 2),
+                bytes=end_bytes - start_bytes,
+            )
         print(json.dumps(result), flush=True)
     os._exit(0)  # some hooks' threads would abort during a normal exit
 
 
 def main():
-    defaults = {"step_s": 0, "untimed": 0, "momentum": 0.9, "backend": "tcp", "batches": 1, "eval_stride": 1}
+    defaults = {
+        "step_s": 0,
+        "untimed": 0,
+        "momentum": 0.9,
+        "backend": "tcp",
+        "batches": 1,
+        "eval_stride": 1,
+    }
     config = types.SimpleNamespace(**defaults | json.loads(sys.argv[1]))
     torch.set_num_threads(1)
     torch.manual_seed(config.seed)
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()
-    model = {"transformer": Transformer, "lora": Lora, "gpt-168k": lambda _: Gpt(64, 2, 4),
-             "gpt-11m": lambda _: Gpt(384, 6, 6)}[config.workload](text)
-    model(model.tokens[None, :CONTEXT + 1]).backward()  # initializes PyTorch, which would lengthen the first step
-    torch.multiprocessing.start_processes(lambda rank, barrier: train(config, model, rank, barrier),
-                                          (multiprocessing.Barrier(len(HOSTS)),), len(HOSTS), start_method="fork")
+    model = {
+        "transformer": Transformer,
+        "lora": Lora,
+        "gpt-168k": lambda _: Gpt(64, 2, 4),
+        "gpt-11m": lambda _: Gpt(384, 6, 6),
+    }[config.workload](text)
+    # Initializes PyTorch, which would lengthen the first step.
+    model(model.tokens[None, : CONTEXT + 1]).backward()
+    torch.multiprocessing.start_processes(
+        lambda rank, barrier: train(config, model, rank, barrier),
+        (multiprocessing.Barrier(len(HOSTS)),),
+        len(HOSTS),
+        start_method="fork",
+    )
 
 
 if __name__ == "__main__":

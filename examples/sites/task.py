@@ -1,4 +1,7 @@
-"""The synthetic classification task and the command line that the small examples in this directory share."""
+"""The synthetic classification task and the command line that the small examples in this directory
+share.
+"""
+
 import argparse
 import pathlib
 
@@ -9,9 +12,15 @@ BATCH_SIZE = 32
 
 
 def parse_arguments(description):
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=pathlib.Path, default="trained", help="directory for this site's checkpoints")
-    parser.add_argument("--steps", type=int, default=2000, help="steps that one site would take alone")
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--out", type=pathlib.Path, default="trained", help="directory for this site's checkpoints"
+    )
+    parser.add_argument(
+        "--steps", type=int, default=2000, help="steps that one site would take alone"
+    )
     parser.add_argument("--min-sites", type=int, help="pause while the job has fewer sites")
     return parser.parse_args()
 
@@ -19,7 +28,10 @@ def parse_arguments(description):
 def make_datasets():
     """Returns the training and the test set."""
     generator = torch.Generator().manual_seed(0)
-    patterns, labels = torch.randn(10, 64, generator=generator), torch.randint(10, (6000,), generator=generator)
+    patterns, labels = (
+        torch.randn(10, 64, generator=generator),
+        torch.randint(10, (6000,), generator=generator),
+    )
     inputs = patterns[labels] + 1.5 * torch.randn(6000, 64, generator=generator)
     return TensorDataset(inputs[:5000], labels[:5000]), TensorDataset(inputs[5000:], labels[5000:])
 
@@ -31,4 +43,6 @@ def make_model():
 @torch.no_grad()
 def accuracy(model, dataset):
     inputs, labels = dataset.tensors
-    return float((model(inputs.to(next(model.parameters()).device)).argmax(1).cpu() == labels).float().mean())
+    return float(
+        (model(inputs.to(next(model.parameters()).device)).argmax(1).cpu() == labels).float().mean()
+    )

@@ -3,6 +3,7 @@
 Usage:
     tacit launch --sites 2 -- python3 with_accelerate.py --out run-{site}
 """
+
 import os
 
 import task
@@ -13,15 +14,27 @@ from tacit.integrations.accelerate import prepare_site
 
 arguments, on_cpu = task.parse_arguments(__doc__), not torch.cuda.is_available()
 uses_gloo = on_cpu and "WORLD_SIZE" in os.environ  # not MPI, which needs mpirun
-accelerator = Accelerator(cpu=on_cpu, kwargs_handlers=[InitProcessGroupKwargs("gloo")] if uses_gloo else None)
+accelerator = Accelerator(
+    cpu=on_cpu, kwargs_handlers=[InitProcessGroupKwargs("gloo")] if uses_gloo else None
+)
 train, test = task.make_datasets()
 model = task.make_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps * accelerator.num_processes)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(
+    optimizer, arguments.steps * accelerator.num_processes
+)
 loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, shuffle=True)
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-site = prepare_site(accelerator, model, optimizer, loader, scheduler, steps=arguments.steps, min_sites=arguments.min_sites,
-                    resume_from=arguments.out if arguments.out.exists() else None)
+site = prepare_site(
+    accelerator,
+    model,
+    optimizer,
+    loader,
+    scheduler,
+    steps=arguments.steps,
+    min_sites=arguments.min_sites,
+    resume_from=arguments.out if arguments.out.exists() else None,
+)
 
 while not site.finished:
     for inputs, labels in loader:

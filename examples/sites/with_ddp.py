@@ -1,4 +1,6 @@
-"""A plain training loop that runs alone, under one launcher across hosts, or as independent sites. Run it again to resume.
+"""A plain training loop that runs alone, under one launcher across hosts, or as independent sites.
+
+Run it again to resume.
 
 Usage:
     python with_ddp.py
@@ -8,6 +10,7 @@ Usage:
 
     tacit launch --sites 2 -- python with_ddp.py --out run-{site}
 """
+
 import os
 
 import task
@@ -26,14 +29,25 @@ path = arguments.out / "checkpoint.pt"
 saved = torch.load(path, device) if path.exists() else {}
 model = module = task.make_model().to(device)
 if "RANK" in os.environ:
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", device_id=device if device.type == "cuda" else None)
+    dist.init_process_group(
+        "nccl" if device.type == "cuda" else "gloo",
+        device_id=device if device.type == "cuda" else None,
+    )
     model = torch.nn.parallel.DistributedDataParallel(module)
-if saved:  # after DDP has broadcast rank 0's weights, because another host may have a later checkpoint
+# After DDP has broadcast rank 0's weights, because another host may have a later checkpoint.
+if saved:
     module.load_state_dict(saved["model"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
-site = tacit.torch.Site(model, optimizer, batch_size=task.BATCH_SIZE, steps=arguments.steps, scheduler=scheduler,
-                        state=saved.get("site"), min_sites=arguments.min_sites)
+site = tacit.torch.Site(
+    model,
+    optimizer,
+    batch_size=task.BATCH_SIZE,
+    steps=arguments.steps,
+    scheduler=scheduler,
+    state=saved.get("site"),
+    min_sites=arguments.min_sites,
+)
 site.shard(loader)
 
 while not site.finished:
@@ -46,9 +60,14 @@ while not site.finished:
             break
     with site.shared_model():
         if local_rank == 0:
-            print(f"step {site.step}, sites {', '.join(site.sites)}: accuracy {task.accuracy(module, test):.1%}", flush=True)
+            print(
+                f"step {site.step}, sites {', '.join(site.sites)}: accuracy "
+                f"{task.accuracy(module, test):.1%}",
+                flush=True,
+            )
             arguments.out.mkdir(parents=True, exist_ok=True)
-            temporary = path.with_suffix(f".{os.environ.get('RANK', 0)}.tmp")  # hosts may share the directory
+            # Hosts may share the directory.
+            temporary = path.with_suffix(f".{os.environ.get('RANK', 0)}.tmp")
             torch.save({"model": module.state_dict(), "site": site.state_dict()}, temporary)
             temporary.replace(path)
 site.end()

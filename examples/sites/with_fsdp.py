@@ -4,6 +4,7 @@ Usage:
     torchrun --standalone --nproc_per_node 2 with_fsdp.py --out a
     TACIT_JOIN=localhost TACIT_SITE=b torchrun --standalone --nproc_per_node 2 with_fsdp.py --out b
 """
+
 import os
 
 import task
@@ -16,30 +17,49 @@ import tacit.torch
 
 arguments = task.parse_arguments(__doc__)
 device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
-dist.init_process_group("nccl" if device.type == "cuda" else "gloo", device_id=device if device.type == "cuda" else None)
+dist.init_process_group(
+    "nccl" if device.type == "cuda" else "gloo", device_id=device if device.type == "cuda" else None
+)
 train, test = task.make_datasets()
-loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, sampler=torch.utils.data.DistributedSampler(train))
+loader = torch.utils.data.DataLoader(
+    train, task.BATCH_SIZE, sampler=torch.utils.data.DistributedSampler(train)
+)
 
 path = arguments.out / "checkpoint.pt"
 saved = torch.load(path) if path.exists() else {}
 model = task.make_model()
 if saved:
     model.load_state_dict(saved["model"])
-fully_shard(model.to(device), mesh=dist.device_mesh.init_device_mesh(device.type, (dist.get_world_size(),)))
+fully_shard(
+    model.to(device), mesh=dist.device_mesh.init_device_mesh(device.type, (dist.get_world_size(),))
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
-site = tacit.torch.Site(model, optimizer, batch_size=task.BATCH_SIZE, steps=arguments.steps, scheduler=scheduler,
-                        state=saved.get("site"), min_sites=arguments.min_sites)
+site = tacit.torch.Site(
+    model,
+    optimizer,
+    batch_size=task.BATCH_SIZE,
+    steps=arguments.steps,
+    scheduler=scheduler,
+    state=saved.get("site"),
+    min_sites=arguments.min_sites,
+)
 site.shard(loader)
 
 
 def evaluate_and_save():
     with site.shared_model():
-        checkpoint = {"model": get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True)),
-                      "site": site.state_dict()}
+        checkpoint = {
+            "model": get_model_state_dict(
+                model, options=StateDictOptions(full_state_dict=True, cpu_offload=True)
+            ),
+            "site": site.state_dict(),
+        }
         accuracy = task.accuracy(model, test)
     if dist.get_rank() == 0:
-        print(f"step {site.step}, sites {', '.join(site.sites)}: accuracy {accuracy:.1%}", flush=True)
+        print(
+            f"step {site.step}, sites {', '.join(site.sites)}: accuracy {accuracy:.1%}", flush=True
+        )
         arguments.out.mkdir(parents=True, exist_ok=True)
         torch.save(checkpoint, path.with_suffix(".tmp"))
         path.with_suffix(".tmp").replace(path)

@@ -1,7 +1,8 @@
 """Communication-efficient data-parallel training.
 
-`tacit.torch.Site` serves PyTorch scripts, and `Session` serves training loops over the arrays of any other library.
-Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to `logging.getLogger("tacit")`.
+`tacit.torch.Site` serves PyTorch scripts, and `Session` serves training loops over the arrays of
+any other library. Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to
+`logging.getLogger("tacit")`.
 """
 
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError
@@ -25,7 +26,28 @@ from ._methods import (
 )
 from ._session import Session
 
-__all__ = ["A2SGD", "ADPSGD", "LUPA", "Auto", "ConfigError", "DiLoCo", "Error", "GossipAGA", "GossipPGA", "GradientMode",
-           "LocalSGD", "Method", "MethodLike", "PeerLostError", "Recipe", "Role", "Session", "SparseLoCo",
-           "StepFlag", "StreamingDiLoCo", "Synchronous", "TimeoutError"]
+__all__ = [
+    "A2SGD",
+    "ADPSGD",
+    "LUPA",
+    "Auto",
+    "ConfigError",
+    "DiLoCo",
+    "Error",
+    "GossipAGA",
+    "GossipPGA",
+    "GradientMode",
+    "LocalSGD",
+    "Method",
+    "MethodLike",
+    "PeerLostError",
+    "Recipe",
+    "Role",
+    "Session",
+    "SparseLoCo",
+    "StepFlag",
+    "StreamingDiLoCo",
+    "Synchronous",
+    "TimeoutError",
+]
 __version__: str = _native.library.tacit_version().decode()

@@ -8,7 +8,10 @@ _logger.setLevel(_logger.level or logging.INFO)
 
 
 class Error(RuntimeError):
-    """Base class of tacit's exceptions. Raised directly for I/O errors, divergence and calls in the wrong order."""
+    """Base class of tacit's exceptions.
+
+    Raised directly for I/O errors, divergence and calls in the wrong order.
+    """
 
 
 class ConfigError(Error):
@@ -24,12 +27,18 @@ class PeerLostError(Error):
 
 
 def warn(message: str) -> None:
-    """Log a warning. The logger has no handler, so Python prints it to stderr unless the script configures logging."""
+    """Log a warning.
+
+    The logger has no handler, so Python prints it to stderr unless the script configures logging.
+    """
     _logger.warning("tacit: %s", message)
 
 
 def inform(message: str) -> None:
-    """Log a routine event. Like a warning, it goes to stderr unless the script configures logging."""
+    """Log a routine event.
+
+    Like a warning, it goes to stderr unless the script configures logging.
+    """
     if _logger.hasHandlers():
         _logger.info("tacit: %s", message)
     elif _logger.isEnabledFor(logging.INFO):

@@ -1,4 +1,7 @@
-"""Typed descriptions of training methods. The defaults of each class equal those of the built-in recipe that it extends."""
+"""Typed descriptions of training methods.
+
+The defaults of each class equal those of the built-in recipe that it extends.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,9 @@ from typing import Literal, TypeAlias
 class Method(abc.ABC):
     """Base class of the methods, which determine when ranks communicate and what they send.
 
-    Periods and delays count optimizer steps. Codecs and topologies are spec strings, such as `"qsgd(bits=4)"`; see
-    `tacit list codecs` and `tacit list topologies`. To set a key that a class lacks, pass the object to `Recipe`.
+    Periods and delays count optimizer steps. Codecs and topologies are spec strings, such as
+    `"qsgd(bits=4)"`; see `tacit list codecs` and `tacit list topologies`. To set a key that a class
+    lacks, pass the object to `Recipe`.
     """
 
     @abc.abstractmethod
@@ -27,18 +31,23 @@ MethodLike: TypeAlias = Method | str | os.PathLike[str]
 
 @dataclass(frozen=True)
 class Recipe(Method):
-    """Any method, given as a base and the recipe keys that override it. A key of None keeps the base's value.
+    """Any method, given as a base and the recipe keys that override it.
 
-    Example: `Recipe("gossip", topology="ring")` or `Recipe(DiLoCo(period=100), optimizer_state="reset")`.
+    A key of None keeps the base's value.
+
+    Example: `Recipe("gossip", topology="ring")` or `Recipe(DiLoCo(period=100),
+    optimizer_state="reset")`.
 
     Args:
         base: The method to start from. By default, ranks exchange nothing.
         description: One-line description.
         gradients: Codec with which gradients are averaged before each update, or "none".
         topology: Neighbors with which a rank gossips between global averages, or "none".
-        schedule: When models are averaged over all ranks, such as "every(16)"; see `tacit list schedules`.
+        schedule: When models are averaged over all ranks, such as "every(16)"; see
+            `tacit list schedules`.
         codec: Codec of gossip messages.
-        consensus_step_size: Fraction by which gossip moves a model toward its neighbors' (gamma in CHOCO-SGD).
+        consensus_step_size: Fraction by which gossip moves a model toward its neighbors' (gamma in
+            CHOCO-SGD).
         gossip_every: Steps between gossip rounds.
         global_codec: Codec of global averages.
         outer: Outer optimizer, such as "nesterov(lr=0.7)"; see `tacit list outer-optimizers`.
@@ -50,11 +59,13 @@ class Recipe(Method):
         merge: Weight that the local model keeps in a global average.
         delay: Steps for which a round overlaps with training.
         delay_correction: What a rank adds to the shared model while an average is in flight.
-        rescale: Whether updates are scaled to undo the effect of averaging on optimizers such as Adam.
+        rescale: Whether updates are scaled to undo the effect of averaging on optimizers such as
+            Adam.
         inner: Inner optimizer of `tacit run`. A training script uses its own instead.
         lr_scale: How `tacit run` scales the learning rate with the number of ranks.
         optimizer_state: What happens to momentum and similar state at a global average.
-        stop_check_every: Steps between checks for the end of training, if no round involves all ranks.
+        stop_check_every: Steps between checks for the end of training, if no round involves all
+            ranks.
         seed: Random seed of codecs and topologies.
     """
 
@@ -95,7 +106,10 @@ def resolve(method: MethodLike | None) -> tuple[str, dict[str, object]]:
     if isinstance(method, (str, os.PathLike)):
         return os.fspath(method), {}
     if not isinstance(method, Method):
-        raise TypeError(f"method must be an object such as tacit.Auto(), a recipe name, a path or TOML text, got {method!r}")
+        raise TypeError(
+            "method must be an object such as tacit.Auto(), a recipe name, a path or TOML text, "
+            f"got {method!r}"
+        )
     keys = {key: value for key, value in vars(method._recipe()).items() if value is not None}
     base, inherited = resolve(keys.pop("base", None))
     return base, inherited | keys
@@ -105,14 +119,17 @@ def resolve(method: MethodLike | None) -> tuple[str, dict[str, object]]:
 class Auto(Method):
     """The default method: sparse updates that overlap with computation.
 
-    It measures the link and the cost of a round, and chooses the period and message size that should reach a loss soonest.
-    With a `backend`, it trains synchronously if the link is fast enough.
+    It measures the link and the cost of a round, and chooses the period and message size that
+    should reach a loss soonest. With a `backend`, it trains synchronously if the link is fast
+    enough.
 
     Args:
-        sensitivity: Factor on the predicted cost of stale and compressed updates. A higher one spends more time on rounds.
+        sensitivity: Factor on the predicted cost of stale and compressed updates. A higher one
+            spends more time on rounds.
         max_mbit_per_s: Limit on each rank's average sending rate, for metered or shared links.
         max_period: Longest period between rounds.
-        replay: The run.jsonl of an earlier run, whose decisions are repeated instead of measuring the link.
+        replay: The run.jsonl of an earlier run, whose decisions are repeated instead of measuring
+            the link.
     """
 
     sensitivity: float = 1
@@ -122,8 +139,11 @@ class Auto(Method):
 
     def _recipe(self) -> Recipe:
         replay = json.dumps(os.fspath(self.replay or ""), ensure_ascii=False)
-        return Recipe("auto", schedule=f"auto(sensitivity={self.sensitivity}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
-                                       f"max_period={self.max_period}, replay={replay})")
+        return Recipe(
+            "auto",
+            schedule=f"auto(sensitivity={self.sensitivity}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
+            f"max_period={self.max_period}, replay={replay})",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,7 +151,8 @@ class Synchronous(Method):
     """Averages gradients in every step, like DistributedDataParallel.
 
     Args:
-        compression: Codec of the gradients, such as "bf16", "powersgd(rank=2)" or "topk(density=0.01)".
+        compression: Codec of the gradients, such as "bf16", "powersgd(rank=2)" or
+            "topk(density=0.01)".
     """
 
     compression: str = "dense"
@@ -158,7 +179,9 @@ class LocalSGD(Method):
 
     def _recipe(self) -> Recipe:
         every = f"every({self.period})"
-        schedule = f"warmup(steps={self.warmup_steps}, then={every})" if self.warmup_steps else every
+        schedule = (
+            f"warmup(steps={self.warmup_steps}, then={every})" if self.warmup_steps else every
+        )
         return Recipe("local", schedule=schedule, delay=self.delay, global_codec=self.compression)
 
 
@@ -179,13 +202,18 @@ class DiLoCo(Method):
     compression: str = "dense"
 
     def _recipe(self) -> Recipe:
-        return Recipe("diloco", schedule=f"every({self.period})", global_codec=self.compression,
-                      outer=f"nesterov(lr={self.outer_lr}, momentum={self.outer_momentum})")
+        return Recipe(
+            "diloco",
+            schedule=f"every({self.period})",
+            global_codec=self.compression,
+            outer=f"nesterov(lr={self.outer_lr}, momentum={self.outer_momentum})",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class StreamingDiLoCo(DiLoCo):
-    """DiLoCo that averages one fragment of the model at a time, overlapped with training (Douillard et al. 2025).
+    """DiLoCo that averages one fragment of the model at a time, overlapped with training (Douillard
+    et al. 2025).
 
     Args:
         period: Steps between two averages of the same fragment.
@@ -205,7 +233,13 @@ class StreamingDiLoCo(DiLoCo):
     merge: float = 0.5
 
     def _recipe(self) -> Recipe:
-        return replace(super()._recipe(), base="streaming-diloco", fragments=self.fragments, delay=self.delay, merge=self.merge)
+        return replace(
+            super()._recipe(),
+            base="streaming-diloco",
+            fragments=self.fragments,
+            delay=self.delay,
+            merge=self.merge,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -223,8 +257,11 @@ class SparseLoCo(Method):
     error_decay: float = 0.95
 
     def _recipe(self) -> Recipe:
-        return Recipe("sparseloco", schedule=f"every({self.period})",
-                      global_codec=f"chunk_topk(k={self.k}, error_decay={self.error_decay})")
+        return Recipe(
+            "sparseloco",
+            schedule=f"every({self.period})",
+            global_codec=f"chunk_topk(k={self.k}, error_decay={self.error_decay})",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -245,7 +282,9 @@ class GossipPGA(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class GossipAGA(Method):
-    """Gossip-PGA with a period that grows as the loss falls (Chen et al. 2021). Requires `steps` and the loss of each step.
+    """Gossip-PGA with a period that grows as the loss falls (Chen et al. 2021).
+
+    Requires `steps` and the loss of each step.
 
     Args:
         initial_period: First period between global averages.
@@ -258,13 +297,18 @@ class GossipAGA(Method):
     topology: str = "one_peer"
 
     def _recipe(self) -> Recipe:
-        return Recipe("gossip-aga", schedule=f"aga(initial_period={self.initial_period}, max_period={self.max_period})",
-                      topology=self.topology)
+        return Recipe(
+            "gossip-aga",
+            schedule=f"aga(initial_period={self.initial_period}, max_period={self.max_period})",
+            topology=self.topology,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class LUPA(Method):
-    """Local SGD with a period that grows as the loss falls (Haddadpour et al. 2019). Requires the loss of each step.
+    """Local SGD with a period that grows as the loss falls (Haddadpour et al. 2019).
+
+    Requires the loss of each step.
 
     Args:
         initial_period: First period between averages.
@@ -275,12 +319,16 @@ class LUPA(Method):
     max_period: int = 1000
 
     def _recipe(self) -> Recipe:
-        return Recipe("lupa", schedule=f"lupa(initial_period={self.initial_period}, max_period={self.max_period})")
+        return Recipe(
+            "lupa",
+            schedule=f"lupa(initial_period={self.initial_period}, max_period={self.max_period})",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Method):
-    """Local SGD that keeps the consensus distance proportional to the learning rate (Jiang and Agrawal 2020). Requires `steps`.
+    """Local SGD that keeps the consensus distance proportional to the learning rate (Jiang and
+    Agrawal 2020). Requires `steps`.
 
     Args:
         initial_period: Period while the target distance is being measured.
@@ -291,12 +339,16 @@ class ADPSGD(Method):
     max_period: int = 1000
 
     def _recipe(self) -> Recipe:
-        return Recipe("adpsgd", schedule=f"variance(initial_period={self.initial_period}, max_period={self.max_period})")
+        return Recipe(
+            "adpsgd",
+            schedule=f"variance(initial_period={self.initial_period}, max_period={self.max_period})",
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class A2SGD(Method):
-    """Exchanges only the means of the positive and the negative gradient elements (Bhattacharya et al. 2020).
+    """Exchanges only the means of the positive and the negative gradient elements (Bhattacharya et
+    al. 2020).
 
     Args:
         period: Steps between averages of the models.

@@ -21,7 +21,8 @@ from ._ffi import _arrays, _callbacks, _native
 from ._ffi._native import GradientMode, MethodFlag, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
 
-_EXIT_TIMEOUT_S = 5.0  # how long a process that exits without end() waits for idle ranks to do the same
+# How long a process that exits without end() waits for idle ranks to do the same.
+_EXIT_TIMEOUT_S = 5.0
 
 
 class Session:
@@ -38,36 +39,55 @@ class Session:
     session.end()
     ```
 
-    All ranks must call a *collective* method after the same step. Any method that communicates may raise `TimeoutError` or
-    `PeerLostError`, after which the session can only be closed. A setting of None selects its default.
+    All ranks must call a *collective* method after the same step. Any method that communicates may
+    raise `TimeoutError` or `PeerLostError`, after which the session can only be closed. A setting
+    of None selects its default.
 
     Args:
-        method: The training method. Many methods, including the default, also require bound gradients.
+        method: The training method. Many methods, including the default, also require bound
+            gradients.
         steps: Planned number of steps, which some schedules need. Training may continue beyond it.
         steps_per_epoch: Steps per epoch, which some schedules need.
         batch_size: This rank's batch size, which is its weight in averages.
-        backend: Backend spec, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default: chosen from the launcher's
-            environment variables.
-        min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and restarted ranks rejoin.
-            By default, the loss of a rank ends the job.
+        backend: Backend spec, such as "tcp(rank=1, nodes=4, rendezvous=/shared/job)". Default:
+            chosen from the launcher's environment variables.
+        min_ranks: Enables fault tolerance: training continues while this many ranks are alive, and
+            restarted ranks rejoin. By default, the loss of a rank ends the job.
         timeout_s: Seconds without progress after which waiting for a peer fails. Default: 300.
         guard: Whether to reject non-finite and outlier updates.
         threads: Threads that compress and apply updates in host memory. Default: 1.
-        output_dir: Directory for logs, the final model and an HTML report. By default, no files are written.
+        output_dir: Directory for logs, the final model and an HTML report. By default, no files are
+            written.
         log_every: Steps between log records. Each record costs an average of the model.
-        resumed_step: The step of the state that the caller will `load`. Earlier log records in `output_dir` are kept.
-        state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for Adam.
-        adaptive_optimizer: Whether the length of an update is independent of the scale of the gradient, as with Adam.
+        resumed_step: The step of the state that the caller will `load`. Earlier log records in
+            `output_dir` are kept.
+        state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for
+            Adam.
+        adaptive_optimizer: Whether the length of an update is independent of the scale of the
+            gradient, as with Adam.
 
     Raises:
         ConfigError: The method or a setting is invalid.
     """
 
-    def __init__(self, method: MethodLike = "auto", *, steps: int | None = None, steps_per_epoch: int | None = None,
-                 batch_size: int | None = None, backend: str | None = None, min_ranks: int | None = None,
-                 timeout_s: float | None = None, guard: bool = True, threads: int | None = None,
-                 output_dir: str | os.PathLike[str] | None = None, log_every: int | None = None, resumed_step: int | None = None,
-                 state_count: int = 0, adaptive_optimizer: bool = False) -> None:
+    def __init__(
+        self,
+        method: MethodLike = "auto",
+        *,
+        steps: int | None = None,
+        steps_per_epoch: int | None = None,
+        batch_size: int | None = None,
+        backend: str | None = None,
+        min_ranks: int | None = None,
+        timeout_s: float | None = None,
+        guard: bool = True,
+        threads: int | None = None,
+        output_dir: str | os.PathLike[str] | None = None,
+        log_every: int | None = None,
+        resumed_step: int | None = None,
+        state_count: int = 0,
+        adaptive_optimizer: bool = False,
+    ) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
         self._ended = self._failed = False
@@ -78,9 +98,21 @@ class Session:
         check(library.tacit_open(os.fsencode(base), ctypes.byref(self._pointer)))
         self._finalizer = weakref.finalize(self, library.tacit_close, self._pointer)
         self._finalizer.atexit = False
-        keys.update(steps=steps, steps_per_epoch=steps_per_epoch, batch_size=batch_size, backend=backend, min_ranks=min_ranks,
-                    timeout_s=timeout_s, guard=int(guard), threads=threads, output_dir=self._output_dir, log_every=log_every,
-                    resumed_step=resumed_step, state_count=state_count, adaptive_optimizer=int(adaptive_optimizer))
+        keys.update(
+            steps=steps,
+            steps_per_epoch=steps_per_epoch,
+            batch_size=batch_size,
+            backend=backend,
+            min_ranks=min_ranks,
+            timeout_s=timeout_s,
+            guard=int(guard),
+            threads=threads,
+            output_dir=self._output_dir,
+            log_every=log_every,
+            resumed_step=resumed_step,
+            state_count=state_count,
+            adaptive_optimizer=int(adaptive_optimizer),
+        )
         self._set(keys)
 
     @property
@@ -100,7 +132,9 @@ class Session:
 
     @property
     def generation(self) -> int:
-        """A counter that starts at 1 and increases with each membership change, which may change `rank` and `size`."""
+        """A counter that starts at 1 and increases with each membership change, which may change
+        `rank` and `size`.
+        """
         return int(library.tacit_generation(self._handle))
 
     @property
@@ -114,30 +148,42 @@ class Session:
         return StepFlag(library.tacit_step_flags(self._handle))
 
     def stats(self) -> dict[str, Any]:
-        """Return the summary that `tacit run --json` prints, as of the last log record, which only rank 0 receives.
+        """Return the summary that `tacit run --json` prints, as of the last log record, which only
+        rank 0 receives.
 
         Returns:
-            A dictionary. On any rank, "warnings" lists the library's warnings, and "steps" after `start` is the step from
-                which a joining rank continues.
+            A dictionary. On any rank, "warnings" lists the library's warnings, and "steps" after
+                `start` is the step from which a joining rank continues.
         """
         text = ctypes.c_char_p()
         check(library.tacit_stats(self._handle, ctypes.byref(text)))
         return dict(json.loads(text.value or b"{}"))
 
-    def bind(self, role: Role, arrays: Mapping[str, object] | Iterable[object], index: int = 0) -> None:
-        """Register arrays that the library reads and writes in place. Bind them again if they move in memory.
+    def bind(
+        self, role: Role, arrays: Mapping[str, object] | Iterable[object], index: int = 0
+    ) -> None:
+        """Register arrays that the library reads and writes in place.
+
+        Bind them again if they move in memory.
 
         Args:
             role: The purpose of the arrays.
-            arrays: Contiguous, writable floating-point arrays in host memory, optionally by name. They may be PyTorch tensors
-                or support the NumPy array interface, DLPack or the buffer protocol.
+            arrays: Contiguous, writable floating-point arrays in host memory, optionally by name.
+                They may be PyTorch tensors or support the NumPy array interface, DLPack or the
+                buffer protocol.
             index: Selects the list for `Role.OPTIMIZER_STATE`.
 
         Raises:
             ConfigError: An array is unsupported, or its size has changed.
         """
-        named = dict(arrays) if isinstance(arrays, Mapping) else {str(k): array for k, array in enumerate(arrays)}
-        self._bind_tensors(role, [_arrays.describe(name, array) for name, array in named.items()], index)
+        named = (
+            dict(arrays)
+            if isinstance(arrays, Mapping)
+            else {str(k): array for k, array in enumerate(arrays)}
+        )
+        self._bind_tensors(
+            role, [_arrays.describe(name, array) for name, array in named.items()], index
+        )
         self._bound[role, index] = named
 
     def start(self) -> None:
@@ -147,12 +193,16 @@ class Session:
             ConfigError: The settings are inconsistent, or the ranks' models or methods differ.
             TimeoutError: A rank did not connect in time.
         """
-        check(library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None))
-        atexit.register(self._at_exit)  # also keeps the session alive after the function that created it has returned
+        check(
+            library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None)
+        )
+        # Also keeps the session alive after the function that created it has returned.
+        atexit.register(self._at_exit)
         self._call(library.tacit_start)
 
     def begin_step(self, lr: float, loss: float = math.nan, *, valid: bool = True) -> bool:
-        """Begin a step after computing a batch's gradients, and average them if the method requires it.
+        """Begin a step after computing a batch's gradients, and average them if the method requires
+        it.
 
         Args:
             lr: The learning rate of this step.
@@ -160,7 +210,8 @@ class Session:
             valid: False excludes this rank's batch, for example after an overflow.
 
         Returns:
-            True if the caller must update the parameters and call `end_step`. False if the step is over without an update.
+            True if the caller must update the parameters and call `end_step`. False if the step is
+                over without an update.
         """
         return bool(self._call(library.tacit_begin_step, loss, lr, valid))
 
@@ -169,11 +220,15 @@ class Session:
         self._call(library.tacit_end_step)
 
     def end_step_async(self) -> None:
-        """Start the work of `end_step` without waiting for it. Do not access the bound arrays until `end_step` has returned."""
+        """Start the work of `end_step` without waiting for it.
+
+        Do not access the bound arrays until `end_step` has returned.
+        """
         self._call(library.tacit_end_step_async)
 
     def gradient_ready(self, position: int, address: int) -> None:
-        """Report during the backward pass that one gradient is final, so that bucketed codecs can send it early.
+        """Report during the backward pass that one gradient is final, so that bucketed codecs can
+        send it early.
 
         Args:
             position: The gradient's position among the bound arrays.
@@ -183,7 +238,8 @@ class Session:
             self._call(library.tacit_gradient_ready, position, address)
 
     def fingerprint_batch(self, fingerprint: float) -> None:
-        """Identify the next step's batch if its loss is unknown, so that ranks with identical data get a warning.
+        """Identify the next step's batch if its loss is unknown, so that ranks with identical data
+        get a warning.
 
         Args:
             fingerprint: Any value that depends on the batch, such as the gradient norm.
@@ -191,7 +247,9 @@ class Session:
         check(library.tacit_fingerprint_batch(self._handle, fingerprint))
 
     def average_model(self) -> None:
-        """Replace the parameters and running statistics with their average over all ranks, until `restore_model`. Collective."""
+        """Replace the parameters and running statistics with their average over all ranks, until
+        `restore_model`. Collective.
+        """
         self._call(library.tacit_average_model)
 
     def restore_model(self) -> None:
@@ -199,7 +257,9 @@ class Session:
         self._call(library.tacit_restore_model)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write everything that this rank needs to resume, including its parameters. Any rank may call this alone.
+        """Write everything that this rank needs to resume, including its parameters.
+
+        Any rank may call this alone.
 
         Args:
             path: The file, which is replaced atomically.
@@ -207,18 +267,22 @@ class Session:
         self._call(library.tacit_save, os.fsencode(path))
 
     def load(self, path: str | os.PathLike[str]) -> bool:
-        """Resume from a saved state, and return whether any rank has loaded another's, which resets residuals. Collective.
+        """Resume from a saved state, and return whether any rank has loaded another's, which resets
+        residuals. Collective.
 
         Args:
             path: A file that this rank, or rank 0, has saved with the same method and arrays.
 
         Raises:
-            Error: Some rank's state is corrupt, or belongs to another method, model or step. Nothing has been changed.
+            Error: Some rank's state is corrupt, or belongs to another method, model or step.
+                Nothing has been changed.
         """
         return bool(self._call(library.tacit_load, os.fsencode(path)))
 
     def end(self) -> None:
-        """Finish training on this rank and wait for the others, which may have more batches. All then hold the same model.
+        """Finish training on this rank and wait for the others, which may have more batches.
+
+        All then hold the same model.
 
         A process that exits without this call counts as failed if other ranks still need it.
         """
@@ -230,11 +294,14 @@ class Session:
                 _write_report(self._output_dir)
 
     def request_leave(self) -> bool:
-        """Ask to leave the job early, for example on a preemption notice. The others continue if `min_ranks` allows it.
+        """Ask to leave the job early, for example on a preemption notice.
+
+        The others continue if `min_ranks` allows it.
 
         Returns:
-            False if the caller must train another step and ask again. True once the others have received this rank's
-                progress; then call `sys.exit(143)`, because `tacit launch` treats exit code 0 as the end of the job.
+            False if the caller must train another step and ask again. True once the others have
+                received this rank's progress; then call `sys.exit(143)`, because `tacit launch`
+                treats exit code 0 as the end of the job.
         """
         self._ended = self._ended or bool(self._call(library.tacit_request_leave))
         if self._ended:
@@ -242,7 +309,10 @@ class Session:
         return self._ended
 
     def close(self) -> None:
-        """Free the session. If it has not ended, the other ranks fail with an error that names this one."""
+        """Free the session.
+
+        If it has not ended, the other ranks fail with an error that names this one.
+        """
         if self._finalizer.detach():
             library.tacit_close(self._pointer)
             atexit.unregister(self._at_exit)
@@ -263,16 +333,20 @@ class Session:
         self._set({f"require.{name}": value for name, value in values.items()})
 
     def _call(self, function: Callable[..., int], *arguments: object) -> int:
-        """Call a C function that may communicate or access the bound arrays, and log any new warnings."""
+        """Call a C function that may communicate or access the bound arrays, and log any new
+        warnings.
+        """
         handle = self._handle
         with _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
             result = function(handle, *arguments)
             self._failed |= result < 0 and result not in (Status.CALL_ORDER, Status.IO)
             check(result)
         if library.tacit_warning_count(handle) > self._warnings_logged:
-            for message in self.stats()["warnings"][self._warnings_logged:]:
+            for message in self.stats()["warnings"][self._warnings_logged :]:
                 self._warnings_logged += 1
-                is_routine = re.fullmatch(r"(site [^;]+ has (joined|left); )+continuing with .*", message)
+                is_routine = re.fullmatch(
+                    r"(site [^;]+ has (joined|left); )+continuing with .*", message
+                )
                 inform(message) if is_routine else warn(message)
         return result
 
@@ -289,10 +363,11 @@ class Session:
         check(library.tacit_set_moment_callback(self._handle, callback, None))
 
     def _at_exit(self) -> None:
-        """Shut down without knowing whether the script has succeeded: exit handlers cannot see the code of `sys.exit`.
+        """Shut down without knowing whether the script has succeeded: exit handlers cannot see the
+        code of `sys.exit`.
 
-        The job is complete only if all ranks stop after the same step. Ending it costs a transfer of the model, so that is
-        done only if files are to be written.
+        The job is complete only if all ranks stop after the same step. Ending it costs a transfer
+        of the model, so that is done only if files are to be written.
         """
         if self.active and not self._failed and not hasattr(sys, "last_value"):
             try:
@@ -301,7 +376,10 @@ class Session:
                     self.end()
             except Error:  # the ranks that are still training report it
                 if self._output_dir:
-                    warn("the final model and report were not written to output_dir; call end() on all ranks")
+                    warn(
+                        "the final model and report were not written to output_dir; call end() "
+                        "on all ranks"
+                    )
         if not self._ended:
             self.close()
 
@@ -312,9 +390,21 @@ def method_flags(method: MethodLike) -> MethodFlag:
 
 
 def _write_report(directory: str) -> None:
-    program = _native.PROGRAM if _native.PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
+    program = (
+        _native.PROGRAM if _native.PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
+    )
     try:
-        subprocess.run([program, "report", directory], check=True, capture_output=True, text=True, errors="replace",
-                       stdin=subprocess.DEVNULL, timeout=300)
+        subprocess.run(
+            [program, "report", directory],
+            check=True,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            stdin=subprocess.DEVNULL,
+            timeout=300,
+        )
     except (OSError, subprocess.SubprocessError) as error:
-        warn(f"could not write the report; run `tacit report {directory}`: {getattr(error, 'stderr', None) or error}")
+        warn(
+            f"could not write the report; run `tacit report {directory}`: "
+            f"{getattr(error, 'stderr', None) or error}"
+        )

@@ -1,4 +1,7 @@
-"""Runs an unmodified script, and makes its Hugging Face Trainer a site. Environment variables configure that."""
+"""Runs an unmodified script, and makes its Hugging Face Trainer a site.
+
+Environment variables configure that.
+"""
 
 import functools
 import importlib.util
@@ -10,7 +13,10 @@ from typing import Any
 
 
 class _TrainerHook:
-    """An import hook. Importing transformers beforehand would ignore the environment variables that the script sets."""
+    """An import hook.
+
+    Importing transformers beforehand would ignore the environment variables that the script sets.
+    """
 
     has_trained = False
 
@@ -29,6 +35,7 @@ class _TrainerHook:
         @functools.wraps(train := module.Trainer.train)
         def train_as_site(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             from .integrations.transformers import SiteCallback
+
             trainer.add_callback(trainer.pop_callback(SiteCallback) or SiteCallback())
             self.has_trained = True
             return train(trainer, *args, **kwargs)
@@ -44,7 +51,10 @@ def _main() -> None:
     sys.meta_path.insert(0, hook := _TrainerHook())
     runpy.run_path(sys.argv[0], run_name="__main__")
     if not hook.has_trained:
-        sys.exit("tacit: the script did not call Trainer.train, so it was not a site; other loops need a tacit.torch.Site")
+        sys.exit(
+            "tacit: the script did not call Trainer.train, so it was not a site; other loops "
+            "need a tacit.torch.Site"
+        )
 
 
 if __name__ == "__main__":

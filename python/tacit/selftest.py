@@ -1,4 +1,5 @@
-"""Checks tacit on an accelerator, measures the cost of a round there, and predicts the speedup of a job.
+"""Checks tacit on an accelerator, measures the cost of a round there, and predicts the speedup of a
+job.
 
     python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200] [--sites 4] [--gbit 1]
 
@@ -36,21 +37,33 @@ def sparse(codec: str) -> MethodLike:
     return Recipe("auto", schedule="every(1)", delay=1, global_codec=codec, rescale="none")
 
 
-CODECS = {"sparse, 1% density": "sparse(density=0.01)", "sparse, 2 bits": "sparse(density=1)",
-          "sparse, 4 bits": "sparse(density=1, bits=4)"}
-AVERAGES: dict[str, MethodLike | None] = {"sparse average": sparse("sparse(density=1, bits=4)"), "gradient average": Synchronous(),
-                                          "model average": LocalSGD(period=1), "DDP hook": None}
+CODECS = {
+    "sparse, 1% density": "sparse(density=0.01)",
+    "sparse, 2 bits": "sparse(density=1)",
+    "sparse, 4 bits": "sparse(density=1, bits=4)",
+}
+AVERAGES: dict[str, MethodLike | None] = {
+    "sparse average": sparse("sparse(density=1, bits=4)"),
+    "gradient average": Synchronous(),
+    "model average": LocalSGD(period=1),
+    "DDP hook": None,
+}
 TRAININGS = {"auto": False, "auto with FSDP2": True}
 PLANNED_COPIES = 3.6  # what `tacit plan` charges for a round with 1% density
 
 
 class Linear(torch.nn.Module):
-    """A model with one vector of weights per floating-point type. The gradient of each is the input."""
+    """A model with one vector of weights per floating-point type.
+
+    The gradient of each is the input.
+    """
 
     def __init__(self, shape: torch.Size, device: torch.device) -> None:
         super().__init__()
-        self.weights = torch.nn.ParameterList(torch.zeros(shape, dtype=dtype, device=device)
-                                              for dtype in (torch.bfloat16, torch.float32, torch.float16))
+        self.weights = torch.nn.ParameterList(
+            torch.zeros(shape, dtype=dtype, device=device)
+            for dtype in (torch.bfloat16, torch.float32, torch.float16)
+        )
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the sum of the dot products."""
@@ -61,7 +74,9 @@ class Linear(torch.nn.Module):
 def process_group(device: torch.device) -> Iterator[None]:
     """Initialize torch.distributed for the launcher's ranks, or else for this process alone."""
     store = torch._C._distributed_c10d.HashStore()
-    alone: dict[str, Any] = {} if "RANK" in os.environ else {"store": store, "rank": 0, "world_size": 1}
+    alone: dict[str, Any] = (
+        {} if "RANK" in os.environ else {"store": store, "rank": 0, "world_size": 1}
+    )
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo", **alone)
     try:
         yield
@@ -70,18 +85,31 @@ def process_group(device: torch.device) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def training(codec: str, gradient: torch.Tensor, location: str) -> Iterator[tuple[torch.Tensor, torch.optim.Optimizer]]:
-    """Yield a vector of weights with a constant gradient, and its optimizer. Each rank is a site."""
+def training(
+    codec: str, gradient: torch.Tensor, location: str
+) -> Iterator[tuple[torch.Tensor, torch.optim.Optimizer]]:
+    """Yield a vector of weights with a constant gradient, and its optimizer.
+
+    Each rank is a site.
+    """
     model = torch.nn.ParameterList([torch.zeros_like(gradient)])
     model[0].grad, optimizer = gradient, torch.optim.SGD(model.parameters(), lr=1)
-    with Site(model, optimizer, sparse(codec), batch_size=1, per="process", lockstep=True, state_location=location):
+    with Site(
+        model,
+        optimizer,
+        sparse(codec),
+        batch_size=1,
+        per="process",
+        lockstep=True,
+        state_location=location,
+    ):
         yield model[0], optimizer
 
 
 def matches_host(codec: str, size: int, device: torch.device) -> bool:
     """Return whether a round on the device gives the same shared model as on the host, bitwise."""
     gradient, models = torch.randn(size).bfloat16().float().to(device), []  # with ties
-    gradient[size - size // 3:] = 0  # as for unused embeddings
+    gradient[size - size // 3 :] = 0  # as for unused embeddings
     for location in ("host", "device"):
         with training(codec, gradient, location) as (weights, optimizer):
             optimizer.step()
@@ -108,16 +136,28 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
 
 
 def auto_learns(is_sharded: bool, device: torch.device) -> bool:
-    """Return whether the default method learns a mapping of which each rank sees a part, and ends with one model."""
+    """Return whether the default method learns a mapping of which each rank sees a part, and ends
+    with one model.
+    """
     torch.manual_seed(0)
     size, tokens = dist.get_world_size(), torch.arange(256, device=device)
-    model = torch.nn.Sequential(torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))).to(device)
+    model = torch.nn.Sequential(
+        torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))
+    ).to(device)
     if is_sharded:
         sites = 2 - size % 2
-        mesh = init_device_mesh(device.type, (sites, size // sites), mesh_dim_names=("site", "shard"))
+        mesh = init_device_mesh(
+            device.type, (sites, size // sites), mesh_dim_names=("site", "shard")
+        )
         fsdp.fully_shard(model, mesh=mesh["shard"])
-    optimizer, own = torch.optim.AdamW(model.parameters(), 0.01), tokens[dist.get_rank()::size]
-    with Site(model, optimizer, batch_size=1, per="host" if is_sharded else "process", state_location="device"):
+    optimizer, own = torch.optim.AdamW(model.parameters(), 0.01), tokens[dist.get_rank() :: size]
+    with Site(
+        model,
+        optimizer,
+        batch_size=1,
+        per="host" if is_sharded else "process",
+        state_location="device",
+    ):
         for _ in range(100):
             time.sleep(0.01)
             optimizer.zero_grad()
@@ -130,15 +170,22 @@ def auto_learns(is_sharded: bool, device: torch.device) -> bool:
 
 def predict(arguments: argparse.Namespace, round_s: float) -> str:
     """Return what `tacit plan` predicts for rounds of this cost."""
-    flags = (f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes {arguments.sites} "
-             f"--gbit {arguments.gbit:g} --copy-gb-per-s {4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}")
+    flags = (
+        f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes "
+        f"{arguments.sites} --gbit {arguments.gbit:g} --copy-gb-per-s "
+        f"{4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}"
+    )
     with tempfile.TemporaryDirectory() as directory:
         program = str(PROGRAM) if PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
-        plan = json.loads(subprocess.check_output([program, "plan", *flags.split(), "--json"], cwd=directory))
+        plan = json.loads(
+            subprocess.check_output([program, "plan", *flags.split(), "--json"], cwd=directory)
+        )
     efficiency = plan["steps"] * plan["computed_s"] / plan["methods"][0]["time_s"]
-    return (f"{arguments.sites} sites at {arguments.gbit:g} Gbit/s should reach a loss about "
-            f"{efficiency * arguments.sites ** (2 / 3):.1f} times as fast as one, and at most "
-            f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}")
+    return (
+        f"{arguments.sites} sites at {arguments.gbit:g} Gbit/s should reach a loss about "
+        f"{efficiency * arguments.sites ** (2 / 3):.1f} times as fast as one, and at most "
+        f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}"
+    )
 
 
 def seconds(function: Callable[[], object], device: torch.device) -> float:
@@ -155,15 +202,44 @@ def seconds(function: Callable[[], object], device: torch.device) -> float:
 
 def main() -> int:
     """Run the checks, and return the exit code."""
-    parser = argparse.ArgumentParser("python -m tacit.selftest", description=__doc__.splitlines()[0])
-    parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu",
-                        help="PyTorch device (default: %(default)s)")
-    parser.add_argument("--parameters", type=float, default=2e7, help="model size for the timings (default: %(default)g)")
-    parser.add_argument("--step-ms", type=float, default=200, help="time of your script's step (default: %(default)g)")
-    parser.add_argument("--sites", type=int, default=4, help="number of sites for the prediction (default: %(default)s)")
-    parser.add_argument("--gbit", type=float, default=1, help="bandwidth of each site in Gbit/s (default: %(default)g)")
+    parser = argparse.ArgumentParser(
+        "python -m tacit.selftest", description=__doc__.splitlines()[0]
+    )
+    parser.add_argument(
+        "--device",
+        default="cuda" if torch.cuda.is_available() else "cpu",
+        help="PyTorch device (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--parameters",
+        type=float,
+        default=2e7,
+        help="model size for the timings (default: %(default)g)",
+    )
+    parser.add_argument(
+        "--step-ms",
+        type=float,
+        default=200,
+        help="time of your script's step (default: %(default)g)",
+    )
+    parser.add_argument(
+        "--sites",
+        type=int,
+        default=4,
+        help="number of sites for the prediction (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--gbit",
+        type=float,
+        default=1,
+        help="bandwidth of each site in Gbit/s (default: %(default)g)",
+    )
     arguments = parser.parse_args()
-    if not (arguments.parameters >= 1 and arguments.sites >= 2 and min(arguments.step_ms, arguments.gbit) > 0):
+    if not (
+        arguments.parameters >= 1
+        and arguments.sites >= 2
+        and min(arguments.step_ms, arguments.gbit) > 0
+    ):
         parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
     device, size, passed = torch.device(arguments.device), int(arguments.parameters), list[bool]()
     if device.type == "cuda":
@@ -181,34 +257,65 @@ def main() -> int:
             passed.append(bool(vote))
             report(f"{name:<20}{'ok' if vote else 'FAILED: ' + problem}")
 
-        report(f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch {torch.__version__}, "
-               f"kernels: {kernels_for(device).name}")
+        report(
+            f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch "
+            f"{torch.__version__}, kernels: {kernels_for(device).name}"
+        )
         if device.type == "cuda":
-            check("Triton kernels", kernels_for(device).name == "Triton", "training falls back to slower tensor operations")
+            check(
+                "Triton kernels",
+                kernels_for(device).name == "Triton",
+                "training falls back to slower tensor operations",
+            )
         for name, codec in CODECS.items():
             is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
             elements = min(size, kernels_for(device).piece + 200_003) if is_large else 200_003
-            check(name, matches_host(codec, elements, device), "the results differ from those on the host")
+            check(
+                name,
+                matches_host(codec, elements, device),
+                "the results differ from those on the host",
+            )
         for name, average in AVERAGES.items():
             if dist.get_world_size() == 1:
-                report(f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m tacit.selftest")
+                report(
+                    f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m "
+                    "tacit.selftest"
+                )
                 continue
-            check(name, averages_correctly(average, device), "the result is not the mean over the ranks")
-        can_shard = hasattr(fsdp, "fully_shard") and hasattr(torch.get_device_module(device).Stream, "record_event")
+            check(
+                name,
+                averages_correctly(average, device),
+                "the result is not the mean over the ranks",
+            )
+        can_shard = hasattr(fsdp, "fully_shard") and hasattr(
+            torch.get_device_module(device).Stream, "record_event"
+        )
         for name, is_sharded in TRAININGS.items():
             if is_sharded and not can_shard:
                 report(f"{name:<20}skipped: needs a newer PyTorch")
                 continue
-            check(name, auto_learns(is_sharded, device), "the loss stays high, or differs between the sites")
+            check(
+                name,
+                auto_learns(is_sharded, device),
+                "the loss stays high, or differs between the sites",
+            )
         source = torch.ones(size, device=device)
         target = source.clone()
         copy_s = seconds(lambda: target.copy_(source), device)
-        report(f"A step of {arguments.step_ms:g} ms takes as long as K = {arguments.step_ms / 1e3 / copy_s:.0f} model copies")
-        for location in ("host",) if device.type == "cpu" else ("host", "device"):  # the default is last
+        report(
+            f"A step of {arguments.step_ms:g} ms takes as long as K = "
+            f"{arguments.step_ms / 1e3 / copy_s:.0f} model copies"
+        )
+        # The default is last.
+        for location in ("host",) if device.type == "cpu" else ("host", "device"):
             with training("sparse(density=0.01)", source.normal_(), location) as (_, optimizer):
-                round_s = seconds(optimizer.step, device) - seconds(lambda: target.sub_(source), device)
-            report(f"A sparse round of {size:,} parameters on the {location} takes {1e3 * round_s:.0f} ms, "
-                   f"or {round_s / copy_s:.1f} model copies")
+                round_s = seconds(optimizer.step, device) - seconds(
+                    lambda: target.sub_(source), device
+                )
+            report(
+                f"A sparse round of {size:,} parameters on the {location} takes "
+                f"{1e3 * round_s:.0f} ms, or {round_s / copy_s:.1f} model copies"
+            )
         if dist.get_rank() == 0:
             print(predict(arguments, max(round_s, copy_s)))
     return 0 if all(passed) else 1

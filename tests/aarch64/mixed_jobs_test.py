@@ -24,8 +24,14 @@ def free_port():
 
 class MixedJobs(unittest.TestCase):
     def start(self, program, backend):
-        process = self.enterContext(subprocess.Popen(["timeout", "200", *program, backend], stdout=subprocess.PIPE, text=True,
-                                                     env=os.environ | {"TACIT_SECRET": "a6" * 32}))
+        process = self.enterContext(
+            subprocess.Popen(
+                ["timeout", "200", *program, backend],
+                stdout=subprocess.PIPE,
+                text=True,
+                env=os.environ | {"TACIT_SECRET": "a6" * 32},
+            )
+        )
         self.addCleanup(process.terminate)
         return process
 
@@ -36,8 +42,13 @@ class MixedJobs(unittest.TestCase):
 
     def test_every_recipe_gives_the_models_of_a_native_job(self):
         port = free_port()
-        ranks = [self.start(program("golden_node"), f'tcp(rank={rank}, nodes=4, master="127.0.0.1", port={port})')
-                 for rank, program in enumerate(2 * [emulated, native])]
+        ranks = [
+            self.start(
+                program("golden_node"),
+                f'tcp(rank={rank}, nodes=4, master="127.0.0.1", port={port})',
+            )
+            for rank, program in enumerate(2 * [emulated, native])
+        ]
         expected = self.lines_of(self.start(native("golden_node"), "threads(nodes=4)"))
         self.assertGreater(len(expected), 160)
         self.assertCountEqual([line for rank in ranks for line in self.lines_of(rank)], expected)
@@ -47,9 +58,12 @@ class MixedJobs(unittest.TestCase):
             port = free_port()
             source = self.start(first("site_node"), f'site(name="a", port={port})')
             self.assertEqual(source.stdout.readline(), "ready\n")
-            joiner = self.start(second("site_node"), f'site(name="b", port={free_port()}, join="127.0.0.1:{port}")')
+            joiner = self.start(
+                second("site_node"), f'site(name="b", port={free_port()}, join="127.0.0.1:{port}")'
+            )
             self.assertEqual(joiner.stdout.readline(), "ready\n")
-            a, b = (dict(map(str.split, self.lines_of(site))) for site in (source, joiner))  # checksums by samples
+            # Checksums by samples.
+            a, b = (dict(map(str.split, self.lines_of(site))) for site in (source, joiner))
             common = a.keys() & b.keys()
             self.assertEqual([a[samples] for samples in common], [b[samples] for samples in common])
             self.assertGreater(len({a[samples] for samples in common}), 10)

@@ -22,11 +22,19 @@ class Browser:
 
         self.directory = pathlib.Path(directory)
         options = webdriver.ChromeOptions()
-        for flag in ("--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars",
-                     "--disable-dev-shm-usage", "--force-color-profile=srgb"):
+        for flag in (
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--hide-scrollbars",
+            "--disable-dev-shm-usage",
+            "--force-color-profile=srgb",
+        ):
             options.add_argument(flag)
         options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
-        self.driver = webdriver.Chrome(service=Service(shutil.which("chromedriver")), options=options)
+        self.driver = webdriver.Chrome(
+            service=Service(shutil.which("chromedriver")), options=options
+        )
 
     def close(self):
         self.driver.quit()
@@ -49,14 +57,18 @@ class Browser:
 
     def media(self, kind="", scheme="light"):
         features = [{"name": "prefers-color-scheme", "value": scheme}]
-        self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": kind, "features": features})
+        self.driver.execute_cdp_cmd(
+            "Emulation.setEmulatedMedia", {"media": kind, "features": features}
+        )
 
     def run(self, script, *args):
         return self.driver.execute_script(script, *args)
 
     def screenshot(self, name, full_page=True):
         """Saves a screenshot of the whole page or of the viewport."""
-        shot = self.driver.execute_cdp_cmd("Page.captureScreenshot", {"captureBeyondViewport": full_page})
+        shot = self.driver.execute_cdp_cmd(
+            "Page.captureScreenshot", {"captureBeyondViewport": full_page}
+        )
         (self.directory / name).write_bytes(base64.b64decode(shot["data"]))
 
     def console_messages(self):
@@ -65,8 +77,14 @@ class Browser:
 
     def requests(self):
         """Returns the URLs requested since the previous call."""
-        events = (json.loads(entry["message"])["message"] for entry in self.driver.get_log("performance"))
-        return [event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"]
+        events = (
+            json.loads(entry["message"])["message"] for entry in self.driver.get_log("performance")
+        )
+        return [
+            event["params"]["request"]["url"]
+            for event in events
+            if event["method"] == "Network.requestWillBeSent"
+        ]
 
 
 if __name__ == "__main__":

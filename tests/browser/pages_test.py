@@ -24,7 +24,9 @@ MIN_TEXT_HEIGHT = """return Math.min(...[...document.querySelectorAll('svg text,
 
 
 def tacit(directory, *args):
-    subprocess.run([PROGRAM, *args], cwd=directory, check=True, capture_output=True, text=True, timeout=120)
+    subprocess.run(
+        [PROGRAM, *args], cwd=directory, check=True, capture_output=True, text=True, timeout=120
+    )
 
 
 class BrowserTestCase(unittest.TestCase):
@@ -49,7 +51,19 @@ class Report(BrowserTestCase):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        tacit(cls.directory, "compare", *METHODS, "--steps", "200", "--nodes", "4", "--seeds", "2", "--out", "compare")
+        tacit(
+            cls.directory,
+            "compare",
+            *METHODS,
+            "--steps",
+            "200",
+            "--nodes",
+            "4",
+            "--seeds",
+            "2",
+            "--out",
+            "compare",
+        )
         cls.page = cls.directory / "compare" / "report.html"
 
     def test_loads_no_external_resources(self):
@@ -102,13 +116,19 @@ class Report(BrowserTestCase):
             self.assertEqual(values, sorted(values, reverse=order < 0))
 
     def test_is_legible_on_all_media(self):
-        for name, width, kind, scheme in (("phone", 360, "", "light"), ("wide", 1920, "", "light"),
-                                          ("dark", 1280, "", "dark"), ("print", 794, "print", "light")):
+        for name, width, kind, scheme in (
+            ("phone", 360, "", "light"),
+            ("wide", 1920, "", "light"),
+            ("dark", 1280, "", "dark"),
+            ("print", 794, "print", "light"),
+        ):
             with self.subTest(name):
                 self.browser.media(kind, scheme)
                 self.open(self.page, width)
                 self.browser.fit()
-                self.assertLessEqual(self.browser.run("return document.documentElement.scrollWidth"), width)
+                self.assertLessEqual(
+                    self.browser.run("return document.documentElement.scrollWidth"), width
+                )
                 self.assertGreaterEqual(self.browser.run(MIN_TEXT_HEIGHT), 11)
                 self.browser.screenshot(f"report-{name}.png")
         self.browser.media()
@@ -122,10 +142,16 @@ class Report(BrowserTestCase):
 
     def test_escapes_html_in_names(self):
         name = "<img src=x onerror=\"document.title='caught'\">&'"
-        (self.directory / f"{name}.toml").write_text('schedule = "every(5)"\ndescription = "</pre><script>document.title=1</script>"\n')
-        tacit(self.directory, "run", "--method", f"{name}.toml", "--steps", "50", "--out", "hostile")
+        (self.directory / f"{name}.toml").write_text(
+            'schedule = "every(5)"\ndescription = "</pre><script>document.title=1</script>"\n'
+        )
+        tacit(
+            self.directory, "run", "--method", f"{name}.toml", "--steps", "50", "--out", "hostile"
+        )
         self.open(self.directory / "hostile" / "report.html")
-        self.assertIn("<img src=x", self.browser.run("return document.querySelector('h1').textContent"))
+        self.assertIn(
+            "<img src=x", self.browser.run("return document.querySelector('h1').textContent")
+        )
         self.assertIn("<img src=x", self.browser.run("return document.title"))
 
 
@@ -140,8 +166,26 @@ class LiveReport(BrowserTestCase):
             time.sleep(0.1)
 
     def test_updates_during_run_and_persists_afterward(self):
-        run = subprocess.Popen([PROGRAM, "run", "--backend", "threads(nodes=2)", "--steps", "40000000", "--log-every", "4000",
-                                "--out", "live", "--serve", "0"], cwd=self.directory, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        run = subprocess.Popen(
+            [
+                PROGRAM,
+                "run",
+                "--backend",
+                "threads(nodes=2)",
+                "--steps",
+                "40000000",
+                "--log-every",
+                "4000",
+                "--out",
+                "live",
+                "--serve",
+                "0",
+            ],
+            cwd=self.directory,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         self.addCleanup(run.kill)
         url = run.stderr.readline().split()[-1]
         self.browser.open(url)
@@ -149,12 +193,17 @@ class LiveReport(BrowserTestCase):
         self.browser.run("document.querySelectorAll('[name=x-axis]')[1].click()")
         before = self.browser.run(self.POINTS)
         self.wait_for(lambda: self.browser.run(self.POINTS) > before)
-        self.assertTrue(self.browser.run("return document.querySelectorAll('[name=x-axis]')[1].checked"))
+        self.assertTrue(
+            self.browser.run("return document.querySelectorAll('[name=x-axis]')[1].checked")
+        )
         self.browser.screenshot("live.png", full_page=False)
         run.terminate()
         run.communicate(timeout=30)
         self.wait_for(lambda: "has ended" in self.browser.run(self.STATE))
-        self.assertIn("was stopped at step", self.browser.run("return document.querySelector('.caveats').textContent"))
+        self.assertIn(
+            "was stopped at step",
+            self.browser.run("return document.querySelector('.caveats').textContent"),
+        )
         self.assertGreater(self.browser.run(self.POINTS), before)
 
 

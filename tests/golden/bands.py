@@ -3,11 +3,13 @@
 
     bands.py                 writes bands.json (two minutes)
 
-This program shares only the random keys with tacit. A band is the mean over seeds +- 4 standard errors. `gap` is the loss
-minus `parallel`, the loss of parallel SGD with the same seed, data and inner optimizer. Its band is much narrower than
-that of the loss, which mostly reflects differences between datasets. `failures` are configurations that tacit warns about
-or cannot express; they finish far outside the bands.
+This program shares only the random keys with tacit. A band is the mean over seeds +- 4 standard
+errors. `gap` is the loss minus `parallel`, the loss of parallel SGD with the same seed, data and
+inner optimizer. Its band is much narrower than that of the loss, which mostly reflects differences
+between datasets. `failures` are configurations that tacit warns about or cannot express; they
+finish far outside the bands.
 """
+
 import dataclasses
 import json
 import pathlib
@@ -17,8 +19,24 @@ import numpy as np
 
 import compressors
 from mlp import Mlp
-from policies import (AdaComm, AdamW, Aga, Drops, Every, Growing, HeavyBall, Lupa, Muon, Nesterov, Qsr, Sgd, SlowMo, Variance,
-                      Velocity, Warmup)
+from policies import (
+    AdaComm,
+    AdamW,
+    Aga,
+    Drops,
+    Every,
+    Growing,
+    HeavyBall,
+    Lupa,
+    Muon,
+    Nesterov,
+    Qsr,
+    Sgd,
+    SlowMo,
+    Variance,
+    Velocity,
+    Warmup,
+)
 from powersgd import PowerSgd
 from replicas import Method, Replicas
 
@@ -28,6 +46,7 @@ QUANTITIES = ("loss", "accuracy", "gap", "consensus", "averages")
 
 class Adpsgd(Variance):
     """Averages at every step of the first epoch (16 steps) and starts sampling after it."""
+
     epoch = 16
 
     def start(self, steps):
@@ -43,7 +62,11 @@ class Adpsgd(Variance):
             super().observe(average._replace(step=average.step - self.epoch))
 
 
-TOPK, QSGD, INT8 = partial(compressors.TopK, 0.05), partial(compressors.Qsgd, 4, 64), partial(compressors.Int8, 64)
+TOPK, QSGD, INT8 = (
+    partial(compressors.TopK, 0.05),
+    partial(compressors.Qsgd, 4, 64),
+    partial(compressors.Int8, 64),
+)
 ADAMW = partial(AdamW, 0.002, weight_decay=0.0)
 
 
@@ -77,33 +100,69 @@ def outer_optimizers():
     diloco = Method(schedule=partial(Every, 11), outer=partial(Nesterov, 0.7, 0.9), inner=ADAMW)
     yield "slowmo", Method(schedule=partial(Every, 4), outer=partial(SlowMo, 0.5), outer_every=4)
     yield "diloco", diloco
-    yield "muloco", dataclasses.replace(diloco, outer=partial(Nesterov, 0.9, 0.8), inner=partial(Muon, task(1.0).tensors, 0.01))
-    yield "sparseloco", Method(schedule=partial(Every, 10), global_codec=compressors.ChunkTopK, inner=ADAMW)
+    yield (
+        "muloco",
+        dataclasses.replace(
+            diloco, outer=partial(Nesterov, 0.9, 0.8), inner=partial(Muon, task(1.0).tensors, 0.01)
+        ),
+    )
+    yield (
+        "sparseloco",
+        Method(schedule=partial(Every, 10), global_codec=compressors.ChunkTopK, inner=ADAMW),
+    )
     pairs = Method(topology="pairs", gossip_every=10, outer_on="gossip", inner=ADAMW)
     yield "noloco", dataclasses.replace(pairs, outer=partial(HeavyBall, 0.7, 0.5))
-    yield "noloco-pga", dataclasses.replace(pairs, outer=partial(HeavyBall, 0.7, 0.5), schedule=partial(Every, 50))
+    yield (
+        "noloco-pga",
+        dataclasses.replace(pairs, outer=partial(HeavyBall, 0.7, 0.5), schedule=partial(Every, 50)),
+    )
     yield "gasloc", dataclasses.replace(pairs, outer=partial(Velocity, 0.2))
-    yield "streaming-diloco", dataclasses.replace(diloco, schedule=partial(Every, 12), fragments=4, merge=0.5)
+    yield (
+        "streaming-diloco",
+        dataclasses.replace(diloco, schedule=partial(Every, 12), fragments=4, merge=0.5),
+    )
 
 
 def gradient_codecs():
-    codecs = {"topk": TOPK, "gaussiank": partial(compressors.GaussianK, 0.05), "randk": partial(compressors.RandK, 0.1),
-              "unbiased randk": partial(compressors.RandK, 0.1, True), "qsgd": QSGD, "sign": compressors.Sign,
-              "powersgd": partial(PowerSgd, 1), "bf16": compressors.Bf16, "fp16": compressors.Fp16, "int8": INT8}
+    codecs = {
+        "topk": TOPK,
+        "gaussiank": partial(compressors.GaussianK, 0.05),
+        "randk": partial(compressors.RandK, 0.1),
+        "unbiased randk": partial(compressors.RandK, 0.1, True),
+        "qsgd": QSGD,
+        "sign": compressors.Sign,
+        "powersgd": partial(PowerSgd, 1),
+        "bf16": compressors.Bf16,
+        "fp16": compressors.Fp16,
+        "int8": INT8,
+    }
     for name, codec in codecs.items():
         yield f"gradients as {name}", Method(gradients=codec)
     yield "two_means", Method(gradients=compressors.TwoMeans, schedule=partial(Every, 7))
 
 
 def parameter_codecs():
-    for name, codec, consensus_step_size in (("topk", TOPK, 0.2), ("sign", compressors.Sign, 0.4), ("qsgd", QSGD, 0.4)):
-        yield f"choco with {name}", Method(topology="ring", codec=codec, consensus_step_size=consensus_step_size)
-    yield "choco with averages", Method(topology="ring", codec=TOPK, consensus_step_size=0.2, schedule=partial(Every, 14))
+    for name, codec, consensus_step_size in (
+        ("topk", TOPK, 0.2),
+        ("sign", compressors.Sign, 0.4),
+        ("qsgd", QSGD, 0.4),
+    ):
+        yield (
+            f"choco with {name}",
+            Method(topology="ring", codec=codec, consensus_step_size=consensus_step_size),
+        )
+    yield (
+        "choco with averages",
+        Method(topology="ring", codec=TOPK, consensus_step_size=0.2, schedule=partial(Every, 14)),
+    )
     yield "bf16 gossip", Method(topology="ring", codec=compressors.Bf16)
     plain, diloco = Method(schedule=partial(Every, 7)), dict(outer_optimizers())["diloco"]
     for name, codec in (("int8", INT8), ("qsgd", QSGD), ("topk", partial(compressors.TopK, 0.25))):
         yield f"local, averages as {name}", dataclasses.replace(plain, global_codec=codec)
-        yield f"gossip-pga, averages as {name}", dataclasses.replace(plain, topology="one_peer", global_codec=codec)
+        yield (
+            f"gossip-pga, averages as {name}",
+            dataclasses.replace(plain, topology="one_peer", global_codec=codec),
+        )
         yield f"diloco, averages as {name}", dataclasses.replace(diloco, global_codec=codec)
 
 
@@ -160,7 +219,9 @@ def compute_bands(method, runner=Replicas):
     base = parallel(method.iid_fraction, method.inner)
     distance = ((run.model() - run.x.mean(axis=1, keepdims=True)) ** 2).sum(axis=2).mean(axis=1)
     results = dict(zip(QUANTITIES, (loss, accuracy, loss - base, distance, run.averages)))
-    return {"parallel": rounded(base.mean())} | {name: band(values) for name, values in results.items()}
+    return {"parallel": rounded(base.mean())} | {
+        name: band(values) for name, values in results.items()
+    }
 
 
 def rounded(value):
@@ -169,12 +230,20 @@ def rounded(value):
 
 def band(values):
     mean, error = values.mean(), values.std(ddof=1) / np.sqrt(len(values))
-    half_width = 4 * error + 1e-5 + 1e-4 * abs(mean)  # absolute and relative slack for float32 versus float64
-    return {"mean": rounded(mean), "error": rounded(error), "low": rounded(mean - half_width), "high": rounded(mean + half_width)}
+    # Absolute and relative slack for float32 versus float64.
+    half_width = 4 * error + 1e-5 + 1e-4 * abs(mean)
+    return {
+        "mean": rounded(mean),
+        "error": rounded(error),
+        "low": rounded(mean - half_width),
+        "high": rounded(mean + half_width),
+    }
 
 
 def format_bands(results):
-    return "  ".join(f"{q} {results[q]['mean']:.4f} +- {results[q]['error']:.4f}" for q in QUANTITIES)
+    return "  ".join(
+        f"{q} {results[q]['mean']:.4f} +- {results[q]['error']:.4f}" for q in QUANTITIES
+    )
 
 
 def format_rows(rows):
@@ -183,11 +252,21 @@ def format_rows(rows):
 
 def main():
     methods, failed = [], []
-    for family in (schedules, gossip, outer_optimizers, gradient_codecs, parameter_codecs, corrections):
+    for family in (
+        schedules,
+        gossip,
+        outer_optimizers,
+        gradient_codecs,
+        parameter_codecs,
+        corrections,
+    ):
         for name, method in family():
             results = compute_bands(method)
             print(name.ljust(32), format_bands(results), flush=True)
-            methods.append({"name": name, "task": task(method.iid_fraction).spec(), "recipe": method.spec()} | results)
+            methods.append(
+                {"name": name, "task": task(method.iid_fraction).spec(), "recipe": method.spec()}
+                | results
+            )
     for name, runner, method in failures():
         results = compute_bands(method, runner)
         print(name.ljust(32), format_bands(results), flush=True)

@@ -5,9 +5,10 @@
     codec.exchange(gradients, keys)             returns each node's compressed mean; sets `messages` and `sent`
     codec.roundtrip(v, keys)                    encodes and decodes each row of v, without error feedback
 
-After either call, `codec.bytes` holds each node's message size. `codec.margin` is the smallest relative distance so far
-between a value and a selection or quantization threshold.
+After either call, `codec.bytes` holds each node's message size. `codec.margin` is the smallest
+relative distance so far between a value and a selection or quantization threshold.
 """
+
 import copy
 import dataclasses
 import statistics
@@ -23,6 +24,7 @@ F32 = np.float32
 @dataclasses.dataclass
 class StepKeys:
     """Random keys for one step: one per node and one shared by all nodes."""
+
     step: int
     own: list
     shared: Key
@@ -51,7 +53,9 @@ def buckets(size, bucket):
 
 
 def split_points(tensors, count):
-    """Returns the end offsets of `count` nearly equal segments, rounded down to matrix row boundaries."""
+    """Returns the end offsets of `count` nearly equal segments, rounded down to matrix row
+    boundaries.
+    """
     size, ends = sum(rows * columns for rows, columns in tensors), []
     for k in range(1, count + 1):
         end, offset = size * k // count, 0
@@ -99,7 +103,10 @@ class Codec:
         return decoded
 
     def exchange(self, u, keys, residual_scale=1.0, is_async=False):
-        """Returns the compressed mean. A blocking exchange of messages that cannot be all-reduced is sharded."""
+        """Returns the compressed mean.
+
+        A blocking exchange of messages that cannot be all-reduced is sharded.
+        """
         nodes = len(u)
         if not self.all_reducible and nodes > 2 and not is_async:
             return self.sharded_exchange(u, keys, residual_scale)
@@ -108,11 +115,16 @@ class Codec:
         return np.broadcast_to(mean(decoded), decoded.shape)
 
     def sharded_exchange(self, u, keys, residual_scale):
-        """Node k decodes shard k of every node, averages, and encodes the mean with a separate residual."""
+        """Node k decodes shard k of every node, averages, and encodes the mean with a separate
+        residual.
+        """
         nodes = len(u)
         if not self.shards:
             ends = [0] + split_points(self.shape, nodes)
-            self.shards = [(slice(*ends[k:k + 2]), copy.deepcopy(self), copy.deepcopy(self)) for k in range(nodes)]
+            self.shards = [
+                (slice(*ends[k : k + 2]), copy.deepcopy(self), copy.deepcopy(self))
+                for k in range(nodes)
+            ]
             for segment, worker, owner in self.shards:
                 worker.start(nodes, list(tensors_in(self.shape, segment)) or [(1, 0)])
                 owner.start(1, list(tensors_in(self.shape, segment)) or [(1, 0)])
@@ -120,16 +132,25 @@ class Codec:
         for k, (segment, worker, owner) in enumerate(self.shards):
             if segment.start == segment.stop:
                 continue
-            decoded = worker.roundtrip_with_feedback(u[:, segment], keys.for_shard(k), residual_scale)
+            decoded = worker.roundtrip_with_feedback(
+                u[:, segment], keys.for_shard(k), residual_scale
+            )
             owner_keys = keys.for_shard(nodes)
-            average[segment] = owner.roundtrip_with_feedback(mean(decoded)[None], dataclasses.replace(owner_keys, own=[owner_keys.own[k]]), residual_scale)[0]
+            average[segment] = owner.roundtrip_with_feedback(
+                mean(decoded)[None],
+                dataclasses.replace(owner_keys, own=[owner_keys.own[k]]),
+                residual_scale,
+            )[0]
             others = np.arange(nodes) != k
             self.sent += np.where(others, worker.bytes, (nodes - 1) * owner.bytes[0])
             self.margin = min(self.margin, worker.margin, owner.margin)
         return np.broadcast_to(average, u.shape)
 
     def update_margin(self, margins):
-        """Records distances to a threshold. All-zero rows give non-finite distances, which are ignored."""
+        """Records distances to a threshold.
+
+        All-zero rows give non-finite distances, which are ignored.
+        """
         margins = np.asarray(margins)[np.isfinite(margins)]
         if margins.size:
             self.margin = min(self.margin, float(margins.min()))
@@ -187,10 +208,12 @@ class TopK(Codec):
         k = self.count(size, keys.step)
         order = np.argsort(-np.abs(v), axis=1, kind="stable")
         decoded = np.zeros_like(v)
-        np.put_along_axis(decoded, order[:, :k], np.take_along_axis(v, order[:, :k], axis=1), axis=1)
+        np.put_along_axis(
+            decoded, order[:, :k], np.take_along_axis(v, order[:, :k], axis=1), axis=1
+        )
         self.bytes[:] = 8 * k
         if k < size:
-            edge = np.abs(np.take_along_axis(v, order[:, k - 1:k + 1], axis=1)).astype(float)
+            edge = np.abs(np.take_along_axis(v, order[:, k - 1 : k + 1], axis=1)).astype(float)
             with np.errstate(invalid="ignore"):
                 self.update_margin((edge[:, 0] - edge[:, 1]) / edge[:, 0])
         return decoded
@@ -209,7 +232,9 @@ class GaussianK(Codec):
         if not v.any():
             return np.zeros(v.shape, dtype=bool)
         target = max(1, int(self.density * v.size))
-        threshold = abs(v.mean()) + deviation * abs(statistics.NormalDist().inv_cdf(self.density / 2))
+        threshold = abs(v.mean()) + deviation * abs(
+            statistics.NormalDist().inv_cdf(self.density / 2)
+        )
         for _ in range(3):
             selected = size > threshold
             if deviation > 0:  # otherwise all magnitudes equal the initial threshold
@@ -219,7 +244,7 @@ class GaussianK(Codec):
                 return selected
             threshold *= 1.5 if count > target else 0.5
         largest = np.argsort(-size, kind="stable")[:target]
-        runner_up, last = np.sort(size)[-target - 1:][:2] if target < v.size else (0, 1)
+        runner_up, last = np.sort(size)[-target - 1 :][:2] if target < v.size else (0, 1)
         if runner_up < last:  # ties go to the lower index
             self.update_margin((last - runner_up) / last)
         selected = np.zeros(v.shape, dtype=bool)
@@ -234,6 +259,7 @@ class GaussianK(Codec):
 
 class RandK(Codec):
     """Selects one element per stratum, the same on all nodes."""
+
     all_reducible = True
 
     def __init__(self, density, unbiased=False):
@@ -254,6 +280,7 @@ class RandK(Codec):
 
 class Qsgd(Codec):
     """Rounds stochastically to levels of the bucket's norm."""
+
     biased = False
 
     def __init__(self, bits=8, bucket=512):
@@ -267,7 +294,9 @@ class Qsgd(Codec):
         decoded = np.zeros_like(v)
         segments = buckets(v.shape[1], self.bucket)
         for segment in segments:
-            length = np.sqrt((v[:, segment].astype(float) ** 2).sum(axis=1, keepdims=True)).astype(F32)
+            length = np.sqrt((v[:, segment].astype(float) ** 2).sum(axis=1, keepdims=True)).astype(
+                F32
+            )
             nonzero = length > 0
             steps = np.divide(top, length, out=np.zeros_like(length), where=nonzero)
             scaled = np.abs(v[:, segment]) * steps + noise[:, segment]
@@ -280,6 +309,7 @@ class Qsgd(Codec):
 
 class Sign(Codec):
     """Sends signs, scaled by the tensor's mean magnitude. Zero counts as positive."""
+
     spec = "sign"
 
     def roundtrip(self, v, keys):
@@ -304,15 +334,21 @@ class Int8(Codec):
         for segment in segments:
             scale = np.abs(v[:, segment]).max(axis=1, keepdims=True) / F32(127)
             nonzero = scale > 0
-            scaled = np.divide(v[:, segment], scale, out=np.zeros_like(v[:, segment]), where=nonzero)
+            scaled = np.divide(
+                v[:, segment], scale, out=np.zeros_like(v[:, segment]), where=nonzero
+            )
             decoded[:, segment] = np.clip(np.rint(scaled), -127, 127) * scale
-            self.update_margin(np.where(nonzero, np.abs(scaled - np.floor(scaled) - 0.5) / 127, np.inf))
+            self.update_margin(
+                np.where(nonzero, np.abs(scaled - np.floor(scaled) - 0.5) / 127, np.inf)
+            )
         self.bytes[:] = sum(4 + p.stop - p.start for p in segments)
         return decoded
 
 
 class ChunkTopK(Codec):
-    """SparseLoCo (Sarfi et al. 2025): top-k of each 64 x 64 tile or run of 4,096 elements, quantized to four means."""
+    """SparseLoCo (Sarfi et al. 2025): top-k of each 64 x 64 tile or run of 4,096 elements,
+    quantized to four means.
+    """
 
     def __init__(self, k=64, error_decay=0.95):
         self.k, self.error_decay = k, error_decay
@@ -325,7 +361,7 @@ class ChunkTopK(Codec):
             tall, wide = (64, 64) if rows > 1 else (1, 4096)
             for i in range(0, rows, tall):
                 for j in range(0, columns, wide):
-                    yield indices[i:i + tall, j:j + wide].ravel()
+                    yield indices[i : i + tall, j : j + wide].ravel()
 
     def roundtrip(self, v, keys):
         decoded = np.zeros_like(v)
@@ -338,13 +374,17 @@ class ChunkTopK(Codec):
                 picked = np.sort(order[:k])
                 row[indices[picked]] = self.quantize(chunk[picked].astype(float))
                 if k < len(indices) and chunk[order[0]] != 0:
-                    edge = np.abs(chunk[order[k - 1:k + 1]].astype(float))
+                    edge = np.abs(chunk[order[k - 1 : k + 1]].astype(float))
                     self.update_margin([(edge[0] - edge[1]) / np.abs(chunk[order[0]])])
         return decoded
 
     def quantize(self, picked):
         step = 1.5 * picked.std()
-        level = (picked - picked.mean()) / step + 2 if step > 1e-9 * np.abs(picked).max(initial=0) else np.full(picked.shape, 2.0)
+        level = (
+            (picked - picked.mean()) / step + 2
+            if step > 1e-9 * np.abs(picked).max(initial=0)
+            else np.full(picked.shape, 2.0)
+        )
         self.update_margin(np.abs(level - np.floor(level) - 0.5))
         codes = np.clip(np.floor(level + 0.5), 0, 3)
         return np.array([picked[codes == code].mean() for code in codes], dtype=F32)
@@ -352,6 +392,7 @@ class ChunkTopK(Codec):
 
 class Radial(Codec):
     """Averages unit directions and scales by the mean norm (Decoupled DiLoCo, 2026)."""
+
     spec, biased, all_reducible = "radial", False, True
 
     def exchange(self, u, keys, residual_scale=1.0, is_async=False):
@@ -368,7 +409,10 @@ class Radial(Codec):
 
 
 class TwoMeans(Codec):
-    """A2SGD: averages only the means of the positive and of the negative elements; the remainder stays local."""
+    """A2SGD: averages only the means of the positive and of the negative elements; the remainder
+    stays local.
+    """
+
     biased, all_reducible = False, True
 
     def __init__(self, empty="count", scope="model"):
@@ -386,7 +430,9 @@ class TwoMeans(Codec):
             v = u[:, group]
             for mask in (v >= 0, v < 0):
                 count = mask.sum(axis=1)
-                own = (np.where(mask, v.astype(float), 0).sum(axis=1) / np.maximum(count, 1)).astype(F32)
+                own = (
+                    np.where(mask, v.astype(float), 0).sum(axis=1) / np.maximum(count, 1)
+                ).astype(F32)
                 global_mean, full = mean(own), mean((count > 0).astype(F32))
                 if self.empty == "exclude" and full > 0:
                     global_mean = global_mean / full

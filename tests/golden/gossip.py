@@ -1,4 +1,5 @@
 """Reference gossip mixers. w[i, j] is the weight that node i gives to node j."""
+
 import numpy as np
 
 from compressors import F32, Bf16, Dense
@@ -14,7 +15,7 @@ def weighted_sum(w, rows, onto=0):
     """Returns `onto` + w @ rows, accumulated in rank order."""
     result = onto
     for j in range(len(rows)):
-        result = result + w[:, j:j + 1] * rows[j]
+        result = result + w[:, j : j + 1] * rows[j]
     return result
 
 
@@ -26,21 +27,32 @@ class Exact:
 
     def mix(self, x, w, keys):
         self.codec.bytes[:] = 4 * x.shape[1]
-        return weighted_sum(self.step_size * w + (1 - self.step_size) * np.eye(len(x), dtype=w.dtype), x)
+        return weighted_sum(
+            self.step_size * w + (1 - self.step_size) * np.eye(len(x), dtype=w.dtype), x
+        )
 
     def reset(self, x):
         """Resets the state after a global average has set every model to x."""
 
 
 class Cast(Exact):
-    """x_i += step_size * (sum_j w_ij x^_j - x^_i), where x^ is the decoded value. This preserves the mean."""
+    """x_i += step_size * (sum_j w_ij x^_j - x^_i), where x^ is the decoded value.
+
+    This preserves the mean.
+    """
 
     def mix(self, x, w, keys):
-        return weighted_sum(self.step_size * (w - np.eye(len(x), dtype=w.dtype)), self.codec.roundtrip(x, keys), onto=x)
+        return weighted_sum(
+            self.step_size * (w - np.eye(len(x), dtype=w.dtype)),
+            self.codec.roundtrip(x, keys),
+            onto=x,
+        )
 
 
 class Choco(Exact):
-    """CHOCO-SGD (Koloskova et al. 2019): `estimate` is a node's public copy x^, and `sum` is sum_j w_ij x^_j."""
+    """CHOCO-SGD (Koloskova et al. 2019): `estimate` is a node's public copy x^, and `sum` is sum_j
+    w_ij x^_j.
+    """
 
     def __init__(self, codec, step_size):
         super().__init__(codec, step_size)

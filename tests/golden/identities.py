@@ -1,4 +1,5 @@
 """Self-checks of the reference implementation: identities that must hold between methods."""
+
 import numpy as np
 
 from compressors import F32, RandK, TopK, TwoMeans
@@ -36,18 +37,29 @@ def check_limits():
 
 
 def check_sums():
-    """Checks that the mean tracker equals the mean gradient and that push-sum weights sum to the node count."""
+    """Checks that the mean tracker equals the mean gradient and that push-sum weights sum to the
+    node count.
+    """
     for topology in ("ring", "one_peer", PUSH):
         for schedule in (Every(60), Every(7)):
-            run = Run(Recipe(topology=topology, correction="tracking", schedule=schedule), Quadratic(5), 60)
+            run = Run(
+                Recipe(topology=topology, correction="tracking", schedule=schedule),
+                Quadratic(5),
+                60,
+            )
             for step in range(60):
                 run.step(step)
-                np.testing.assert_allclose(run.tracked.mean(axis=0), run.previous_gradient.mean(axis=0), atol=1e-12)
+                np.testing.assert_allclose(
+                    run.tracked.mean(axis=0), run.previous_gradient.mean(axis=0), atol=1e-12
+                )
                 assert abs(run.w.sum() - 5) < 1e-12
 
 
 def check_optima():
-    """Checks that on non-IID data plain gossip is biased and the corrections are not, even with global averages."""
+    """Checks that on non-IID data plain gossip is biased and the corrections are not, even with
+    global averages.
+    """
+
     def gap(**options):
         run = simulate(Recipe(topology="ring", **options), steps=1000)
         return np.abs(run.model() - run.c.mean(axis=0)).max()

@@ -1,11 +1,19 @@
 #!/usr/bin/env python3
-"""Writes inner.json: float64 trajectories of the inner optimizers, following their papers and PyTorch's conventions."""
+"""Writes inner.json: float64 trajectories of the inner optimizers, following their papers and
+PyTorch's conventions.
+"""
+
 import json
 import os
 
 import numpy as np
 
-TENSORS = [("weights", 2, 3, True), ("bias", 1, 2, False), ("last", 1, 4, True), ("empty", 2, 2, True)]
+TENSORS = [
+    ("weights", 2, 3, True),
+    ("bias", 1, 2, False),
+    ("last", 1, 4, True),
+    ("empty", 2, 2, True),
+]
 SIZE = sum(rows * cols for _, rows, cols, _ in TENSORS)
 STEPS = 50
 REPORTED = (1, 2, 10, 50)
@@ -13,7 +21,8 @@ REPORTED = (1, 2, 10, 50)
 INDEX = np.arange(SIZE)
 CURVATURE = 0.5 + 0.1 * INDEX
 TARGET = np.sin(1.0 + INDEX)
-START = np.where(INDEX < SIZE - 4, np.cos(2.0 * INDEX), 0.0)  # the last tensor starts with zero norm
+# The last tensor starts with zero norm.
+START = np.where(INDEX < SIZE - 4, np.cos(2.0 * INDEX), 0.0)
 
 
 def gradient(x, step):
@@ -87,7 +96,9 @@ def orthogonal(matrices):
 
 
 def muon(lrs, momentum=0.95, adamw_lr=3e-4, weight_decay=0.01):
-    """Applies Muon to all matrices except the last, and AdamW with a separate learning rate to the rest."""
+    """Applies Muon to all matrices except the last, and AdamW with a separate learning rate to the
+    rest.
+    """
     x, direction, m = START.copy(), adam_directions(0.9, 0.999, 1e-8), np.zeros(SIZE)
     for step, lr in enumerate(lrs):
         g = gradient(x, step)
@@ -96,10 +107,15 @@ def muon(lrs, momentum=0.95, adamw_lr=3e-4, weight_decay=0.01):
         for (part, decays), (name, rows, cols, _) in zip(slices(), TENSORS):
             if name == "weights":
                 orthogonalized = orthogonal((g + momentum * m)[part].reshape(rows, cols)).ravel()
-                updated[part] = x[part] * (1 - lr * weight_decay * decays) - lr * max(1, rows / cols) ** 0.5 * orthogonalized
+                updated[part] = (
+                    x[part] * (1 - lr * weight_decay * decays)
+                    - lr * max(1, rows / cols) ** 0.5 * orthogonalized
+                )
             else:
                 fallback_lr = lr * adamw_lr / max(lrs)
-                updated[part] = x[part] * (1 - fallback_lr * weight_decay * decays) - fallback_lr * d[part]
+                updated[part] = (
+                    x[part] * (1 - fallback_lr * weight_decay * decays) - fallback_lr * d[part]
+                )
         x = updated
         yield x
 
@@ -112,7 +128,10 @@ def cosine(peak, end_factor, warmup):
     def at(k):
         if k < warmup:
             return peak * k / warmup
-        return peak * (end_factor + (1 - end_factor) * (1 + np.cos(np.pi * (k - warmup) / (STEPS - warmup))) / 2)
+        return peak * (
+            end_factor
+            + (1 - end_factor) * (1 + np.cos(np.pi * (k - warmup) / (STEPS - warmup))) / 2
+        )
 
     return [at(k) for k in range(STEPS)]
 
@@ -121,18 +140,37 @@ CASES = [
     ("sgd", sgd(constant(0.1))),
     ("sgd(lr=0.05, weight_decay=0.2)", sgd(constant(0.05), weight_decay=0.2)),
     ("sgd(lr=0.05, momentum=0.9)", sgd(constant(0.05), momentum=0.9)),
-    ("sgd(lr=0.05, momentum=0.9, weight_decay=0.01)", sgd(constant(0.05), momentum=0.9, weight_decay=0.01)),
-    ("sgd(lr=0.05, momentum=0.9, nesterov=true, weight_decay=0.01)",
-     sgd(constant(0.05), momentum=0.9, nesterov=True, weight_decay=0.01)),
-    ("sgd(lr=0.2, schedule=halving(every=10))", sgd([0.2 * 0.5 ** (k // 10) for k in range(STEPS)])),
-    ("sgd(lr=0.2, momentum=0.5, schedule=cosine(end_factor=0.1, warmup=5))", sgd(cosine(0.2, 0.1, 5), momentum=0.5)),
+    (
+        "sgd(lr=0.05, momentum=0.9, weight_decay=0.01)",
+        sgd(constant(0.05), momentum=0.9, weight_decay=0.01),
+    ),
+    (
+        "sgd(lr=0.05, momentum=0.9, nesterov=true, weight_decay=0.01)",
+        sgd(constant(0.05), momentum=0.9, nesterov=True, weight_decay=0.01),
+    ),
+    (
+        "sgd(lr=0.2, schedule=halving(every=10))",
+        sgd([0.2 * 0.5 ** (k // 10) for k in range(STEPS)]),
+    ),
+    (
+        "sgd(lr=0.2, momentum=0.5, schedule=cosine(end_factor=0.1, warmup=5))",
+        sgd(cosine(0.2, 0.1, 5), momentum=0.5),
+    ),
     ("adamw(lr=0.01)", adamw(constant(0.01))),
-    ("adamw(lr=0.03, beta1=0.8, beta2=0.95, epsilon=0.001, weight_decay=0.1)",
-     adamw(constant(0.03), 0.8, 0.95, 1e-3, 0.1)),
+    (
+        "adamw(lr=0.03, beta1=0.8, beta2=0.95, epsilon=0.001, weight_decay=0.1)",
+        adamw(constant(0.03), 0.8, 0.95, 1e-3, 0.1),
+    ),
     ("muon", muon(constant(0.02))),
-    ("muon(lr=0.05, momentum=0.8, adamw_lr=0.01, schedule=cosine(warmup=5))", muon(cosine(0.05, 0, 5), 0.8, 0.01)),
+    (
+        "muon(lr=0.05, momentum=0.8, adamw_lr=0.01, schedule=cosine(warmup=5))",
+        muon(cosine(0.05, 0, 5), 0.8, 0.01),
+    ),
     ("lamb(lr=0.01)", lamb(constant(0.01))),
-    ("lamb(lr=0.03, beta1=0.8, beta2=0.95, epsilon=0.001, weight_decay=0)", lamb(constant(0.03), 0.8, 0.95, 1e-3, 0.0)),
+    (
+        "lamb(lr=0.03, beta1=0.8, beta2=0.95, epsilon=0.001, weight_decay=0)",
+        lamb(constant(0.03), 0.8, 0.95, 1e-3, 0.0),
+    ),
 ]
 
 

@@ -1,16 +1,25 @@
 #!/usr/bin/python3
 """NumPy reference for tacit's counter-based random generator (Key), written from its specification.
 
-    key.py          writes key.json, the expected values for key_test.cpp
+key.py          writes key.json, the expected values for key_test.cpp
 """
+
 import json
 import pathlib
 
 import numpy as np
 
 GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
-PURPOSES = {"data": 1, "batch": 2, "start": 3, "topology": 4, "straggler": 5, "noise": 6, "partition": 7,
-            "codec": 8}
+PURPOSES = {
+    "data": 1,
+    "batch": 2,
+    "start": 3,
+    "topology": 4,
+    "straggler": 5,
+    "noise": 6,
+    "partition": 7,
+    "codec": 8,
+}
 
 
 def mix(z):
@@ -29,7 +38,9 @@ class Key:
 
     def at(self, coordinate):
         with np.errstate(over="ignore"):
-            value = np.asarray(PURPOSES[coordinate] if isinstance(coordinate, str) else coordinate, dtype=np.uint64)
+            value = np.asarray(
+                PURPOSES[coordinate] if isinstance(coordinate, str) else coordinate, dtype=np.uint64
+            )
             return Key(0, state=mix(self.state ^ mix(value + GOLDEN_GAMMA)))
 
     def bits(self, i=0):
@@ -47,7 +58,8 @@ class Key:
 
     def below(self, count, i=0):
         bits, count, half = self.bits(i), np.uint64(count), np.uint64(32)
-        low = (bits & np.uint64(0xFFFFFFFF)) * count >> half  # computes the 96-bit product in two halves
+        # Computes the 96-bit product in two halves.
+        low = (bits & np.uint64(0xFFFFFFFF)) * count >> half
         result = ((bits >> half) * count + low >> half).astype(int)
         return result if np.ndim(result) else int(result)
 

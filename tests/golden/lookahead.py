@@ -1,4 +1,7 @@
-"""Reference implementation of "The update rule" in docs/concepts/schedules.md: sparse updates, lookahead and rescaling."""
+"""Reference implementation of "The update rule" in docs/concepts/schedules.md: sparse updates,
+lookahead and rescaling.
+"""
+
 import numpy as np
 
 from compressors import AVERAGE, F32, Codec, mean
@@ -8,18 +11,33 @@ from sparse import sparse_message
 
 
 class Sparse(Codec):
-    """The `sparse` codec. Its margin is 0 if errors like the rounding errors of x would change a message."""
+    """The `sparse` codec.
+
+    Its margin is 0 if errors like the rounding errors of x would change a message.
+    """
+
     error_decay = 0.99  # in overlapped rounds, until LookaheadRun sets it for each node
 
     def __init__(self, density, bits=2):
-        self.density, self.bits, self.spec = density, bits, f"sparse(density={density}, bits={bits})"
+        self.density, self.bits, self.spec = (
+            density,
+            bits,
+            f"sparse(density={density}, bits={bits})",
+        )
 
     def roundtrip(self, v, keys):
         messages, decoded = zip(*(sparse_message(row, self.density, self.bits) for row in v))
         self.bytes[:] = len(messages[0])
         for row, message in zip(v, messages):
-            errors = 3e-7 * np.sign(row) * np.where(np.arange(row.size) >> np.arange(8)[:, None] & 1, 1, -1)
-            if any(sparse_message(row + error, self.density, self.bits)[0] != message for error in (*errors, *-errors)):
+            errors = (
+                3e-7
+                * np.sign(row)
+                * np.where(np.arange(row.size) >> np.arange(8)[:, None] & 1, 1, -1)
+            )
+            if any(
+                sparse_message(row + error, self.density, self.bits)[0] != message
+                for error in (*errors, *-errors)
+            ):
                 self.margin = 0
         return np.array(decoded)
 
@@ -33,12 +51,14 @@ class UpdateScale:
         self.k = 1
 
     def observe(self, u, key):
-        """Updates s from a completed round. u holds each node's update divided by the sum of its learning rates."""
+        """Updates s from a completed round. u holds each node's update divided by the sum of its
+        learning rates.
+        """
         nodes, dim = u.shape
         width, directions = min(64, dim), np.zeros((4, dim))
         for k, direction in enumerate(directions):
             first, signs = key.below(dim - width + 1, 2 * k), int(key.bits(2 * k + 1))
-            direction[first:first + width] = [1 if signs >> i & 1 else -1 for i in range(width)]
+            direction[first : first + width] = [1 if signs >> i & 1 else -1 for i in range(width)]
         projections = u @ directions.T
         self.own = 0.98 * self.own + (projections**2).sum() / nodes
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
@@ -51,7 +71,10 @@ class UpdateScale:
         if energy > 16 * usual:
             self.gain, self.usual = max(self.gain / 2, 1 / 16), energy
         else:
-            self.gain, self.usual = min(1.01 * self.gain, 1), 0.95 * usual + 0.05 * min(energy, 2 * usual)
+            self.gain, self.usual = (
+                min(1.01 * self.gain, 1),
+                0.95 * usual + 0.05 * min(energy, 2 * usual),
+            )
 
 
 class LookaheadRun(Run):
@@ -60,7 +83,11 @@ class LookaheadRun(Run):
     def __init__(self, recipe, task, steps):
         super().__init__(recipe, task, steps)
         assert recipe.delay == recipe.schedule.period and recipe.rescale == "adaptive"
-        self.x0, self.lr_sum, self.scale = self.x.copy(), 0, UpdateScale(isinstance(recipe.inner, AdamW))
+        self.x0, self.lr_sum, self.scale = (
+            self.x.copy(),
+            0,
+            UpdateScale(isinstance(recipe.inner, AdamW)),
+        )
         self.peak_speed = 0
 
     def step(self, step):
@@ -73,17 +100,34 @@ class LookaheadRun(Run):
     def send(self, step, overlaps=True):
         u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
         m, speed = round(1 / codec.density), np.where(self.peak_speed > 0, self.peak_speed, 1)
-        of_two = np.minimum(1 + np.clip((30 / m / speed) ** 2, 1, 4) * (self.scale.length**2 - 1), 2) ** 0.5
+        of_two = (
+            np.minimum(1 + np.clip((30 / m / speed) ** 2, 1, 4) * (self.scale.length**2 - 1), 2)
+            ** 0.5
+        )
         scaled = F32(self.scale.gain * (of_two if self.scale.k > 1 else self.scale.length)) * u
-        lead = F32(0.3 * np.minimum((m**0.5 - 1) / speed, m - 1) if overlaps and self.scale.restores_length else 0)
+        lead = F32(
+            0.3 * np.minimum((m**0.5 - 1) / speed, m - 1)
+            if overlaps and self.scale.restores_length
+            else 0
+        )
         q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
         codec.residual -= lead * scaled
         k = np.clip(60 / m, 1, self.scale.k)
-        self.x = self.x0 = self.anchor + F32(0.15 * k) * codec.residual + F32(max(0.6, (1 + 1 / k) / self.recipe.delay)) * q
+        self.x = self.x0 = (
+            self.anchor
+            + F32(0.15 * k) * codec.residual
+            + F32(max(0.6, (1 + 1 / k) / self.recipe.delay)) * q
+        )
         if self.globals % 16 == 15:
-            lengths, full = np.linalg.norm(u, axis=1, keepdims=True), 1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0])
+            lengths, full = (
+                np.linalg.norm(u, axis=1, keepdims=True),
+                1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0]),
+            )
             speed = np.minimum(lengths / full, 1) if full else 1
-            codec.error_decay, self.peak_speed = 1 - 0.01 * speed, np.maximum(self.peak_speed, speed)
+            codec.error_decay, self.peak_speed = (
+                1 - 0.01 * speed,
+                np.maximum(self.peak_speed, speed),
+            )
         self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 
@@ -95,7 +139,9 @@ class LookaheadRun(Run):
             self.globals += 1
 
     def finish(self):
-        """Completes the round in flight, sends any steps taken since, and sets x to the shared model."""
+        """Completes the round in flight, sends any steps taken since, and sets x to the shared
+        model.
+        """
         self.receive(self.steps - 1)
         if self.lr_sum:
             self.send(self.steps - 1, overlaps=False)

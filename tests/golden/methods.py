@@ -1,8 +1,10 @@
 """Reference implementation of the training methods on the quadratic task, following their papers.
 
-Node i minimizes 1/2 |x - c_i|^2 from x = 0, in float64. Runs with a lossy codec use float32 and tacit's order of
-operations instead, because one different threshold decision would change the whole trajectory.
+Node i minimizes 1/2 |x - c_i|^2 from x = 0, in float64. Runs with a lossy codec use float32 and
+tacit's order of operations instead, because one different threshold decision would change the whole
+trajectory.
 """
+
 import copy
 import dataclasses
 
@@ -34,7 +36,9 @@ class Quadratic:
 
     def centers(self):
         indices = np.arange(self.dim)
-        return self.heterogeneity * np.array([Key(self.seed).at("data").at(i).normal(indices) for i in range(self.nodes)])
+        return self.heterogeneity * np.array(
+            [Key(self.seed).at("data").at(i).normal(indices) for i in range(self.nodes)]
+        )
 
 
 @dataclasses.dataclass
@@ -65,13 +69,18 @@ class Recipe:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             if field.name not in result and value is not None:
-                value, default_value = (getattr(v, "spec", v) for v in (value, getattr(default, field.name)))
+                value, default_value = (
+                    getattr(v, "spec", v) for v in (value, getattr(default, field.name))
+                )
                 if value != default_value:
                     result[field.name] = str(value) if isinstance(value, float) else value
         return result
 
     def lossy(self):
-        return any(codec and not isinstance(codec, Dense) for codec in (self.gradients, self.codec, self.global_codec))
+        return any(
+            codec and not isinstance(codec, Dense)
+            for codec in (self.gradients, self.codec, self.global_codec)
+        )
 
 
 class Traffic:
@@ -95,12 +104,14 @@ class Traffic:
             self.messages += 2 * (len(self.bytes) - 1) * (codec.num_rounds - 1)
         else:
             self.messages += codec.messages
-            self.bytes += codec.sent + (len(self.bytes) - 1) * (extra_bytes + 8)  # 8 bytes for the weight
+            # 8 bytes for the weight.
+            self.bytes += codec.sent + (len(self.bytes) - 1) * (extra_bytes + 8)
 
 
 @dataclasses.dataclass
 class PendingRound:
     """A parameter round in flight: its start step, inputs and results."""
+
     is_global: bool
     step: int
     segment: slice
@@ -113,7 +124,9 @@ class PendingRound:
 
 
 class Run:
-    """A run of all nodes. x has one row per node; under push-sum it is the numerator and w is the weight."""
+    """A run of all nodes. x has one row per node; under push-sum it is the numerator and w is the
+    weight.
+    """
 
     def __init__(self, recipe, task, steps):
         self.recipe, self.task, self.n, self.steps = recipe, task, task.nodes, steps
@@ -141,10 +154,12 @@ class Run:
             if codec:
                 codec.start(self.n, part)
         if recipe.outer:
-            recipe.outer.start(self.x.shape if recipe.outer_on == "gossip" else self.task.dim, self.dtype)
+            recipe.outer.start(
+                self.x.shape if recipe.outer_on == "gossip" else self.task.dim, self.dtype
+            )
         self.mixer = mixer(recipe.codec, recipe.consensus_step_size)
         ends = [f * self.task.dim // recipe.fragments for f in range(recipe.fragments + 1)]
-        self.segments = [slice(*ends[f:f + 2]) for f in range(recipe.fragments)]
+        self.segments = [slice(*ends[f : f + 2]) for f in range(recipe.fragments)]
         self.averagers = []
         for segment in self.segments:
             self.averagers.append(copy.deepcopy(recipe.global_codec))
@@ -157,12 +172,17 @@ class Run:
         return StepKeys.at(self.task.seed, self.n, step, channel)
 
     def due(self, step):
-        """Returns what to average and which fragment. Fragments are staggered evenly over the period."""
+        """Returns what to average and which fragment.
+
+        Fragments are staggered evenly over the period.
+        """
         fragments = self.recipe.fragments
         if fragments == 1:
             return self.recipe.schedule.due(step), 0
         interval = self.recipe.schedule.period // fragments
-        return "parameters" if (step + 1) % interval == 0 else "none", ((step + 1) // interval - 1) % fragments
+        return "parameters" if (step + 1) % interval == 0 else "none", (
+            (step + 1) // interval - 1
+        ) % fragments
 
     def gradients(self, step, due):
         """Returns the gradients after any averaging."""
@@ -186,7 +206,9 @@ class Run:
     def local(self, step, due):
         g = self.gradients(step, due)
         if self.recipe.correction == "tracking":
-            self.tracked = g if self.tracked is None else self.tracked + (g - self.previous_gradient)
+            self.tracked = (
+                g if self.tracked is None else self.tracked + (g - self.previous_gradient)
+            )
             self.previous_gradient, g = g, self.tracked
         psi = self.x - self.recipe.inner.update(self.model(), g, step)
         if self.recipe.correction == "d2":
@@ -222,12 +244,19 @@ class Run:
             average = mean(x)
         else:
             anchor = self.anchor[segment]
-            average = anchor + codec.exchange(x - anchor, self.keys(step, AVERAGE), is_async=self.recipe.delay > 0)[0]
+            average = (
+                anchor
+                + codec.exchange(
+                    x - anchor, self.keys(step, AVERAGE), is_async=self.recipe.delay > 0
+                )[0]
+            )
         self.traffic.exchange(codec, 40)
         distance = ((x.astype(float) - x.astype(float).mean(axis=0)) ** 2).sum(axis=1).mean()
         loss = self.losses[-1] if self.recipe.schedule.last_loss else np.mean(self.losses)
         self.losses = []
-        return PendingRound(True, step, segment, self.x, self.w, average, np.ones_like(self.w), loss, distance)
+        return PendingRound(
+            True, step, segment, self.x, self.w, average, np.ones_like(self.w), loss, distance
+        )
 
     def receive(self, step):
         pending, self.pending = self.pending, None
@@ -239,19 +268,29 @@ class Run:
             if self.recipe.outer_on == "gossip":
                 self.local_outer_step(self.x, pending.x, step)
         kept = self.recipe.merge
-        self.w = (1 - kept) * pending.w_result + kept * self.w if merges else pending.w_result + (self.w - pending.w)
+        self.w = (
+            (1 - kept) * pending.w_result + kept * self.w
+            if merges
+            else pending.w_result + (self.w - pending.w)
+        )
 
     def merges(self):
         return self.recipe.fragments > 1 or self.recipe.merge > 0
 
     def apply_result(self, average, pending):
         """Applies a round's result, keeping the local steps taken since it started."""
-        return average + self.x - pending.x if self.recipe.delay else np.broadcast_to(average, self.x.shape)
+        return (
+            average + self.x - pending.x
+            if self.recipe.delay
+            else np.broadcast_to(average, self.x.shape)
+        )
 
     def local_outer_step(self, average, sent, step):
         """Takes an outer step on each node from that node's own anchor."""
         self.recipe.outer.sent = sent
-        self.x = self.anchor = self.recipe.outer.step(slice(None), self.anchor, average, self.recipe.inner.lr(step))
+        self.x = self.anchor = self.recipe.outer.step(
+            slice(None), self.anchor, average, self.recipe.inner.lr(step)
+        )
 
     def use_average(self, pending, step):
         recipe, segment, average = self.recipe, pending.segment, pending.x_result
@@ -263,7 +302,9 @@ class Run:
         elif not recipe.outer:
             self.anchor[segment] = average
         elif self.globals % recipe.outer_every == 0:
-            average = self.anchor[segment] = recipe.outer.step(segment, self.anchor[segment], average, lr)
+            average = self.anchor[segment] = recipe.outer.step(
+                segment, self.anchor[segment], average, lr
+            )
         x = self.x.copy()
         if self.merges():
             x[:, segment] = (1 - recipe.merge) * average + recipe.merge * x[:, segment]
@@ -294,7 +335,11 @@ class Run:
             if self.deferred is not None:
                 self.start_round(step, True, self.deferred)
                 self.deferred = None
-            elif self.recipe.topology != "none" and due != "gradients" and (step + 1) % self.recipe.gossip_every == 0:
+            elif (
+                self.recipe.topology != "none"
+                and due != "gradients"
+                and (step + 1) % self.recipe.gossip_every == 0
+            ):
                 self.start_round(step, False)
         if self.recipe.delay == 0 and self.pending:
             self.receive(step)
@@ -310,5 +355,7 @@ class Run:
     def margin(self):
         """Returns the smallest distance of any decision from its threshold."""
         recipe = self.recipe
-        policies = [recipe.schedule, recipe.codec, *self.averagers] + [recipe.gradients] * bool(recipe.gradients)
+        policies = [recipe.schedule, recipe.codec, *self.averagers] + [recipe.gradients] * bool(
+            recipe.gradients
+        )
         return min(policy.margin for policy in policies)

@@ -1,4 +1,5 @@
 """Mixing matrices. w[i, j] is the weight that node i gives to node j."""
+
 import functools
 import pathlib
 
@@ -8,7 +9,9 @@ from key import Key
 
 
 def metropolis(edges, n):
-    """Returns Metropolis-Hastings weights: w_ij = 1 / (1 + max(deg_i, deg_j)), with the remainder on the diagonal."""
+    """Returns Metropolis-Hastings weights: w_ij = 1 / (1 + max(deg_i, deg_j)), with the remainder
+    on the diagonal.
+    """
     linked = np.zeros((n, n), dtype=bool)
     for i, j in edges:
         if i != j:
@@ -19,7 +22,9 @@ def metropolis(edges, n):
 
 
 def sides(n):
-    """Returns the grid's rows and columns; the row count is the largest divisor of n not above sqrt(n)."""
+    """Returns the grid's rows and columns; the row count is the largest divisor of n not above
+    sqrt(n).
+    """
     rows = max(m for m in range(1, n + 1) if n % m == 0 and m * m <= n)
     return rows, n // rows
 
@@ -72,13 +77,19 @@ def one_peer(n, phase):
 
 
 def pairs(n, phase):
-    """Returns a random round of a round-robin tournament: i and j are paired if i + j equals the round modulo an odd
-    slot count. The remaining node is paired with the last node if n is even, and is idle otherwise."""
+    """Returns a random round of a round-robin tournament: i and j are paired if i + j equals the
+    round modulo an odd slot count. The remaining node is paired with the last node if n is even,
+    and is idle otherwise.
+    """
     slots = n - 1 + n % 2
     round_index, w = Key(0).at("topology").at(phase).below(slots), np.eye(n)
     for i in range(n):
         for j in range(i):
-            paired = (i + j - round_index) % slots == 0 if i < slots else (2 * j - round_index) % slots == 0
+            paired = (
+                (i + j - round_index) % slots == 0
+                if i < slots
+                else (2 * j - round_index) % slots == 0
+            )
             if paired:
                 w[i, i] = w[j, j] = w[i, j] = w[j, i] = 0.5
     return w
@@ -95,13 +106,18 @@ def push(n, phase):
 
 @functools.lru_cache
 def best_step_size(n):
-    """Returns the step size a for a ring with budget 0.5. It minimizes |E[W'W] - J|, where L = (L_even + L_odd) / 2 and
-    E[W'W] = I - 2 a L + a^2 (L^2 + L)."""
+    """Returns the step size a for a ring with budget 0.5.
+
+    It minimizes |E[W'W] - J|, where L = (L_even + L_odd) / 2 and
+    E[W'W] = I - 2 a L + a^2 (L^2 + L).
+    """
     values = 1 - np.cos(2 * np.pi * np.arange(1, n) / n)  # eigenvalues of L
     low, high = 0.0, 1.0
     for _ in range(6):
         step_sizes = np.linspace(low, high, 101)
-        rates = np.abs(1 - 2 * np.outer(step_sizes, values) + np.outer(step_sizes**2, values**2 + values))
+        rates = np.abs(
+            1 - 2 * np.outer(step_sizes, values) + np.outer(step_sizes**2, values**2 + values)
+        )
         best = rates.max(axis=1).argmin()
         low, high = step_sizes[max(0, best - 1)], step_sizes[min(100, best + 1)]
     return step_sizes[best]
@@ -109,7 +125,9 @@ def best_step_size(n):
 
 def matcha(n, phase):
     """Activates each of the two matchings of an even ring with probability 0.5."""
-    even, odd = (np.roll(np.kron(np.eye(n // 2), [[1, -1], [-1, 1]]), (k, k), (0, 1)) for k in (0, 1))
+    even, odd = (
+        np.roll(np.kron(np.eye(n // 2), [[1, -1], [-1, 1]]), (k, k), (0, 1)) for k in (0, 1)
+    )
     on = Key(0).at("topology").at(phase).uniform(np.arange(2)) < 0.5
     return np.eye(n) - best_step_size(n) * (on[0] * even + on[1] * odd)
 

@@ -1,14 +1,26 @@
-"""NumPy reference for the mlp task, written from its documentation and vectorized over seeds and nodes.
+"""NumPy reference for the mlp task, written from its documentation and vectorized over seeds and
+nodes.
 
 The leading axes of arrays are seed and node. Models, losses and gradients are float64.
 """
+
 import numpy as np
 
 from key import Key
 
 # Small enough to run every method on all seeds in seconds.
-SETTINGS = {"hidden": 16, "layers": 2, "features": 10, "classes": 8, "clusters": 2, "batch": 8, "samples": 128,
-            "eval_samples": 512, "noise": 0.8, "iid_fraction": 1.0}
+SETTINGS = {
+    "hidden": 16,
+    "layers": 2,
+    "features": 10,
+    "classes": 8,
+    "clusters": 2,
+    "batch": 8,
+    "samples": 128,
+    "eval_samples": 512,
+    "noise": 0.8,
+    "iid_fraction": 1.0,
+}
 
 
 def uint64(values):
@@ -51,9 +63,14 @@ class Mlp:
         self.widths = [s["features"]] + [s["hidden"]] * s["layers"] + [s["classes"]]
         self.tensors = []  # name, rows, cols, offset
         for k, (rows, cols) in enumerate(zip(self.widths, self.widths[1:])):
-            self.tensors += [(f"w{k}", rows, cols, self.dim), (f"b{k}", 1, cols, self.dim + rows * cols)]
+            self.tensors += [
+                (f"w{k}", rows, cols, self.dim),
+                (f"b{k}", 1, cols, self.dim + rows * cols),
+            ]
         key = self.run.at("data")
-        self.centers = normals(key.at(0).at(uint64(np.arange(s["classes"] * s["clusters"]))), s["features"])
+        self.centers = normals(
+            key.at(0).at(uint64(np.arange(s["classes"] * s["clusters"]))), s["features"]
+        )
         self.shards = self.sample(key.at(2 + np.arange(nodes)), s["samples"], s["iid_fraction"])
         self.eval_set = self.sample(key.at(np.array([1])), s["eval_samples"], 1.0)
 
@@ -85,7 +102,9 @@ class Mlp:
 
     def layers(self, x):
         """Returns the weights and biases of each layer."""
-        segments = [x[..., o:o + r * c].reshape(*x.shape[:-1], r, c) for _, r, c, o in self.tensors]
+        segments = [
+            x[..., o : o + r * c].reshape(*x.shape[:-1], r, c) for _, r, c, o in self.tensors
+        ]
         return list(zip(segments[::2], segments[1::2]))
 
     @staticmethod
@@ -111,9 +130,13 @@ class Mlp:
         count, size = self.settings["samples"], self.settings["batch"]
         positions = step * size + np.arange(size)
         order = self.run.at("batch").at(np.arange(self.nodes))
-        at = shuffled(Key(0, state=order.state[..., None]).at(positions // count), count, positions % count)
+        at = shuffled(
+            Key(0, state=order.state[..., None]).at(positions // count), count, positions % count
+        )
         inputs, labels = self.shards
-        return np.take_along_axis(inputs, at[..., None], axis=2), np.take_along_axis(labels, at, axis=2)
+        return np.take_along_axis(inputs, at[..., None], axis=2), np.take_along_axis(
+            labels, at, axis=2
+        )
 
     def gradient(self, x, step):
         inputs, labels = self.batch(step)

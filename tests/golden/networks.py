@@ -1,7 +1,9 @@
 #!/usr/bin/python3
-"""Trains small models with PyTorch and writes networks.json, the reference for tests/tasks/models_test.cpp.
+"""Trains small models with PyTorch and writes networks.json, the reference for
+tests/tasks/models_test.cpp.
 
-Both programs generate the parameters, images and text from the same formulas, so no data files are needed.
+Both programs generate the parameters, images and text from the same formulas, so no data files are
+needed.
 """
 
 import json
@@ -50,7 +52,10 @@ class Convnet(nn.Module):
         sizes = [channels, width, 2 * width, 4 * width, 4 * width]
         self.blocks = nn.ModuleList(nn.Module() for _ in range(4))
         for block, size, next_size in zip(self.blocks, sizes, sizes[1:]):
-            block.conv, block.bn = nn.Conv2d(size, next_size, 3, padding=1, bias=False), nn.BatchNorm2d(next_size)
+            block.conv, block.bn = (
+                nn.Conv2d(size, next_size, 3, padding=1, bias=False),
+                nn.BatchNorm2d(next_size),
+            )
         self.fc = nn.Linear(sizes[-1], classes)
 
     def forward(self, x):
@@ -73,20 +78,29 @@ class Block(nn.Module):
         shortcut = x
         if self.stride > 1:
             half = self.extra_channels // 2
-            shortcut = functional.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, half, self.extra_channels - half))
-        return functional.relu(self.bn2(self.conv2(functional.relu(self.bn1(self.conv1(x))))) + shortcut)
+            shortcut = functional.pad(
+                x[:, :, ::2, ::2], (0, 0, 0, 0, half, self.extra_channels - half)
+            )
+        return functional.relu(
+            self.bn2(self.conv2(functional.relu(self.bn1(self.conv1(x))))) + shortcut
+        )
 
 
 class Resnet20(nn.Module):
     def __init__(self, channels, width, classes):
         super().__init__()
-        self.conv1, self.bn1 = nn.Conv2d(channels, width, 3, padding=1, bias=False), nn.BatchNorm2d(width)
+        self.conv1, self.bn1 = (
+            nn.Conv2d(channels, width, 3, padding=1, bias=False),
+            nn.BatchNorm2d(width),
+        )
         in_channels = width
         for stage in range(3):
             blocks = []
             for _ in range(3):
                 out_channels = width << stage
-                blocks.append(Block(in_channels, out_channels, 2 if out_channels > in_channels else 1))
+                blocks.append(
+                    Block(in_channels, out_channels, 2 if out_channels > in_channels else 1)
+                )
                 in_channels = out_channels
             setattr(self, f"layer{stage + 1}", nn.Sequential(*blocks))
         self.fc = nn.Linear(in_channels, classes)
@@ -104,7 +118,11 @@ class Vgg16(nn.Module):
             if factor == 0:
                 layers.append(nn.MaxPool2d(2))
                 continue
-            layers += [nn.Conv2d(in_channels, factor * width, 3, padding=1), nn.BatchNorm2d(factor * width), nn.ReLU()]
+            layers += [
+                nn.Conv2d(in_channels, factor * width, 3, padding=1),
+                nn.BatchNorm2d(factor * width),
+                nn.ReLU(),
+            ]
             in_channels = factor * width
         self.features, self.classifier = nn.Sequential(*layers), nn.Linear(in_channels, classes)
 
@@ -117,7 +135,9 @@ class Lstm(nn.Module):
         super().__init__()
         self.encoder = nn.Embedding(vocab_size, embedding)
         widths = [embedding] + [hidden] * layers
-        self.rnn = nn.ModuleList(nn.LSTM(a, b, batch_first=True) for a, b in zip(widths, widths[1:]))
+        self.rnn = nn.ModuleList(
+            nn.LSTM(a, b, batch_first=True) for a, b in zip(widths, widths[1:])
+        )
         self.decoder = nn.Linear(hidden, vocab_size)
         self.state = [None] * layers
 
@@ -134,12 +154,19 @@ class TransformerBlock(nn.Module):
         super().__init__()
         self.ln1, self.qkv = nn.LayerNorm(width), nn.Linear(width, 3 * width)
         self.proj = nn.Linear(width, width)
-        self.ln2, self.fc1, self.fc2 = nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+        self.ln2, self.fc1, self.fc2 = (
+            nn.LayerNorm(width),
+            nn.Linear(width, 4 * width),
+            nn.Linear(4 * width, width),
+        )
         self.heads, self.is_causal = heads, is_causal
 
     def forward(self, x):
         count, length, width = x.shape
-        q, k, v = (part.view(count, length, self.heads, -1).transpose(1, 2) for part in self.qkv(self.ln1(x)).chunk(3, 2))
+        q, k, v = (
+            part.view(count, length, self.heads, -1).transpose(1, 2)
+            for part in self.qkv(self.ln1(x)).chunk(3, 2)
+        )
         scores = q @ k.transpose(2, 3) / math.sqrt(width // self.heads)
         if self.is_causal:
             scores = scores.masked_fill(torch.ones(length, length).triu(1).bool(), -math.inf)
@@ -150,8 +177,13 @@ class TransformerBlock(nn.Module):
 class Transformer(nn.Module):
     def __init__(self, vocab_size, length, width, heads, layers, is_masked=False):
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(vocab_size + is_masked, width), nn.Embedding(length, width)
-        self.blocks = nn.ModuleList(TransformerBlock(width, heads, not is_masked) for _ in range(layers))
+        self.tokens, self.positions = (
+            nn.Embedding(vocab_size + is_masked, width),
+            nn.Embedding(length, width),
+        )
+        self.blocks = nn.ModuleList(
+            TransformerBlock(width, heads, not is_masked) for _ in range(layers)
+        )
         self.ln, self.head = nn.LayerNorm(width), nn.Linear(width, vocab_size, bias=False)
 
     def forward(self, x):
@@ -163,11 +195,26 @@ class Transformer(nn.Module):
 
 def cases():
     yield {"kind": "fnn3", "height": 6, "width": 6, "hidden": 9, "classes": 5}, Fnn3(36, 9, 5)
-    yield {"kind": "cnn", "channels": 2, "height": 8, "width": 8, "hidden": 3, "classes": 5}, Cnn(2, 8, 3, 5)
-    yield {"kind": "convnet", "channels": 3, "height": 16, "width": 16, "hidden": 3, "classes": 5}, Convnet(3, 3, 5)
-    yield {"kind": "resnet20", "channels": 3, "height": 8, "width": 8, "hidden": 3, "classes": 5}, Resnet20(3, 3, 5)
-    yield {"kind": "vgg16", "channels": 3, "height": 32, "width": 32, "hidden": 2, "classes": 5}, Vgg16(3, 2, 5)
-    yield {"kind": "lstm", "layers": 2, "hidden": 6, "embedding": 5, "length": 7, "classes": 11}, Lstm(11, 5, 6, 2)
+    yield (
+        {"kind": "cnn", "channels": 2, "height": 8, "width": 8, "hidden": 3, "classes": 5},
+        Cnn(2, 8, 3, 5),
+    )
+    yield (
+        {"kind": "convnet", "channels": 3, "height": 16, "width": 16, "hidden": 3, "classes": 5},
+        Convnet(3, 3, 5),
+    )
+    yield (
+        {"kind": "resnet20", "channels": 3, "height": 8, "width": 8, "hidden": 3, "classes": 5},
+        Resnet20(3, 3, 5),
+    )
+    yield (
+        {"kind": "vgg16", "channels": 3, "height": 32, "width": 32, "hidden": 2, "classes": 5},
+        Vgg16(3, 2, 5),
+    )
+    yield (
+        {"kind": "lstm", "layers": 2, "hidden": 6, "embedding": 5, "length": 7, "classes": 11},
+        Lstm(11, 5, 6, 2),
+    )
     yield (
         {"kind": "transformer", "layers": 2, "hidden": 8, "heads": 2, "length": 7, "classes": 11},
         Transformer(11, 7, 8, 2, 2),
@@ -197,10 +244,14 @@ def batch(shape, step, count=4):
         tokens = torch.tensor(np.floor(values), dtype=torch.int64)
         if shape["kind"] == "bert":  # every third token is hidden
             tokens, is_hidden = tokens[:-1], torch.arange(count * length) % 3 == 0
-            return tokens.masked_fill(is_hidden, shape["classes"]).view(count, length), tokens.masked_fill(~is_hidden, -100)
+            return tokens.masked_fill(is_hidden, shape["classes"]).view(
+                count, length
+            ), tokens.masked_fill(~is_hidden, -100)
         return tokens[:-1].view(count, length), tokens[1:]
     size = (count, shape.get("channels", 1), shape["height"], shape["width"])
-    pixels = torch.tensor(pseudorandom(step * 100000, math.prod(size)), dtype=torch.float32).view(size)
+    pixels = torch.tensor(pseudorandom(step * 100000, math.prod(size)), dtype=torch.float32).view(
+        size
+    )
     return pixels, torch.tensor([(7 * i + step) % shape["classes"] for i in range(count)])
 
 
@@ -215,7 +266,9 @@ def train(shape, model):
         loss.backward()
         if step == 0:
             result["names"] = [name for name, _ in model.named_parameters()]
-            result["gradient"] = [[p.grad.norm().item(), p.grad.flatten()[-1].item()] for p in model.parameters()]
+            result["gradient"] = [
+                [p.grad.norm().item(), p.grad.flatten()[-1].item()] for p in model.parameters()
+            ]
         losses.append(loss.item())
         with torch.no_grad():
             for parameter in model.parameters():

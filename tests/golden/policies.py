@@ -1,4 +1,8 @@
-"""Reference schedules, inner optimizers and outer optimizers. `spec` is each object's spec string in a recipe."""
+"""Reference schedules, inner optimizers and outer optimizers.
+
+`spec` is each object's spec string in a recipe.
+"""
+
 import math
 import typing
 
@@ -9,6 +13,7 @@ from inner import orthogonal
 
 class AverageStats(typing.NamedTuple):
     """Statistics that a global average reports to the schedule."""
+
     step: int
     loss: float  # batch loss, averaged over nodes and over the steps since the last average
     distance: float  # consensus distance: mean of |x_i - mean x|^2 before averaging
@@ -18,6 +23,7 @@ class AverageStats(typing.NamedTuple):
 
 class Schedule:
     """A schedule. The run calls `due` once per step and `observe` after each global average."""
+
     spec = "never"
     last_loss = False  # whether AverageStats.loss covers only the last batch
     margin = math.inf  # smallest distance of a decision from its threshold
@@ -78,6 +84,7 @@ class Growing(Schedule):
 
 class Adaptive(Schedule):
     """Averages `period` steps after the previous average was due, and on the last step."""
+
     initial_period, max_period = 1, 1000
 
     def start(self, steps):
@@ -94,13 +101,17 @@ class Adaptive(Schedule):
 
     def choose(self, period):
         gap = abs(period - round(period))
-        if 1e-12 < gap and period < self.max_period:  # a ratio of equal values is exact in both implementations
+        # A ratio of equal values is exact in both implementations.
+        if 1e-12 < gap and period < self.max_period:
             self.margin = min(self.margin, gap / period)
         self.period = min(max(math.ceil(period), 1), self.max_period)
 
 
 class ByLoss(Adaptive):
-    """AGA (Chen et al. 2021, eq. 9) and adaptive LUPA-SGD: ceil(initial_period * (initial loss / loss)^exponent)."""
+    """AGA (Chen et al. 2021, eq. 9) and adaptive LUPA-SGD: ceil(initial_period * (initial loss /
+    loss)^exponent).
+    """
+
     warmup, compounds, initial_loss = 0, False, None
 
     def observe(self, average):
@@ -115,10 +126,20 @@ class ByLoss(Adaptive):
 
 class Aga(ByLoss):
     def __init__(self, initial_period=4, exponent=0.25, max_period=64, warmup=0, **options):
-        self.initial_period, self.exponent, self.max_period, self.warmup = initial_period, exponent, max_period, warmup
+        self.initial_period, self.exponent, self.max_period, self.warmup = (
+            initial_period,
+            exponent,
+            max_period,
+            warmup,
+        )
         self.compounds = options.get("base") == "previous"
         self.last_loss = options.get("loss") == "batch"
-        settings = {"initial_period": initial_period, "exponent": exponent, "max_period": max_period, "warmup": warmup} | options
+        settings = {
+            "initial_period": initial_period,
+            "exponent": exponent,
+            "max_period": max_period,
+            "warmup": warmup,
+        } | options
         self.spec = format_spec("aga", settings)
 
     def start(self, steps):
@@ -130,7 +151,10 @@ class Aga(ByLoss):
 class Lupa(ByLoss):
     def __init__(self, initial_period, exponent=1 / 3, max_period=1000):
         self.initial_period, self.exponent, self.max_period = initial_period, exponent, max_period
-        self.spec = format_spec("lupa", {"initial_period": initial_period, "exponent": exponent, "max_period": max_period})
+        self.spec = format_spec(
+            "lupa",
+            {"initial_period": initial_period, "exponent": exponent, "max_period": max_period},
+        )
 
     def start(self, steps):
         super().start(steps)
@@ -141,7 +165,11 @@ class AdaComm(Adaptive):
     """Wang and Joshi 2019: the period is proportional to sqrt(loss / lr)."""
 
     def __init__(self, initial_period, max_period=64):
-        self.initial_period, self.max_period, self.spec = initial_period, max_period, format_spec("adacomm", {"initial_period": initial_period, "max_period": max_period})
+        self.initial_period, self.max_period, self.spec = (
+            initial_period,
+            max_period,
+            format_spec("adacomm", {"initial_period": initial_period, "max_period": max_period}),
+        )
 
     def start(self, steps):
         super().start(steps)
@@ -156,12 +184,28 @@ class AdaComm(Adaptive):
 
 
 class Variance(Adaptive):
-    """ADPSGD (Jiang and Agrawal 2020): keeps distance / lr near its mean over the first `sampling` of the run."""
+    """ADPSGD (Jiang and Agrawal 2020): keeps distance / lr near its mean over the first `sampling`
+    of the run.
+    """
 
     def __init__(self, initial_period=4, sampling=0.25, low=0.7, high=1.3, max_period=1000):
-        self.initial_period, self.sampling, self.low, self.high, self.max_period = initial_period, sampling, low, high, max_period
+        self.initial_period, self.sampling, self.low, self.high, self.max_period = (
+            initial_period,
+            sampling,
+            low,
+            high,
+            max_period,
+        )
         self.spec = format_spec(
-            "variance", {"initial_period": initial_period, "sampling": sampling, "low": low, "high": high, "max_period": max_period})
+            "variance",
+            {
+                "initial_period": initial_period,
+                "sampling": sampling,
+                "low": low,
+                "high": high,
+                "max_period": max_period,
+            },
+        )
 
     def start(self, steps):
         super().start(steps)
@@ -184,7 +228,11 @@ class Qsr(Adaptive):
     """Gu et al. 2024: the period is proportional to 1 / lr^2. The last period ends with the run."""
 
     def __init__(self, alpha, initial_period=4):
-        self.alpha, self.initial_period, self.spec = alpha, initial_period, format_spec("qsr", {"alpha": alpha, "initial_period": initial_period})
+        self.alpha, self.initial_period, self.spec = (
+            alpha,
+            initial_period,
+            format_spec("qsr", {"alpha": alpha, "initial_period": initial_period}),
+        )
 
     def due(self, step):
         left = self.steps - step - 1
@@ -204,7 +252,11 @@ class Qsr(Adaptive):
 
 class Stages(Schedule):
     def __init__(self, steps, periods):
-        self.steps, self.periods, self.spec = steps, periods, f"stages(steps={steps}, periods={periods})"
+        self.steps, self.periods, self.spec = (
+            steps,
+            periods,
+            f"stages(steps={steps}, periods={periods})",
+        )
 
     def start(self, steps):
         self.last = -1
@@ -218,7 +270,10 @@ class Stages(Schedule):
 
 
 def format_spec(name, settings):
-    args = (f"{key}={str(value).lower() if isinstance(value, bool) else value}" for key, value in settings.items())
+    args = (
+        f"{key}={str(value).lower() if isinstance(value, bool) else value}"
+        for key, value in settings.items()
+    )
     return f"{name}({', '.join(args)})"
 
 
@@ -239,9 +294,22 @@ class Drops:
 
 class Sgd:
     def __init__(self, lr=0.1, momentum=0.0, nesterov=False, weight_decay=0.0, schedule=constant):
-        self.base, self.momentum, self.nesterov, self.weight_decay, self.schedule = lr, momentum, nesterov, weight_decay, schedule
-        settings = {"lr": lr, "momentum": momentum, "nesterov": nesterov, "weight_decay": weight_decay}
-        self.spec = format_spec("sgd", settings | ({} if schedule is constant else {"schedule": schedule.spec}))
+        self.base, self.momentum, self.nesterov, self.weight_decay, self.schedule = (
+            lr,
+            momentum,
+            nesterov,
+            weight_decay,
+            schedule,
+        )
+        settings = {
+            "lr": lr,
+            "momentum": momentum,
+            "nesterov": nesterov,
+            "weight_decay": weight_decay,
+        }
+        self.spec = format_spec(
+            "sgd", settings | ({} if schedule is constant else {"schedule": schedule.spec})
+        )
 
     def start(self, shape, dtype=float):
         self.state = [np.zeros(shape, dtype)] if self.momentum else []
@@ -263,9 +331,23 @@ class AdamW:
     """Adam with decoupled weight decay (Loshchilov and Hutter 2019)."""
 
     def __init__(self, lr, beta1=0.9, beta2=0.95, epsilon=1e-8, weight_decay=0.1):
-        self.base, self.beta1, self.beta2, self.epsilon, self.weight_decay = lr, beta1, beta2, epsilon, weight_decay
+        self.base, self.beta1, self.beta2, self.epsilon, self.weight_decay = (
+            lr,
+            beta1,
+            beta2,
+            epsilon,
+            weight_decay,
+        )
         self.spec = format_spec(
-            "adamw", {"lr": lr, "beta1": beta1, "beta2": beta2, "epsilon": epsilon, "weight_decay": weight_decay})
+            "adamw",
+            {
+                "lr": lr,
+                "beta1": beta1,
+                "beta2": beta2,
+                "epsilon": epsilon,
+                "weight_decay": weight_decay,
+            },
+        )
 
     def start(self, shape, dtype=float):
         self.state = [np.zeros(shape, dtype), np.zeros(shape, dtype)]
@@ -288,8 +370,14 @@ class Muon:
 
     def __init__(self, tensors, lr, momentum=0.95, adamw_lr=3e-4):
         *self.hidden, _ = (part for part in tensors if part[1] > 1)
-        self.base, self.momentum, self.adamw = lr, momentum, AdamW(adamw_lr, beta2=0.999, weight_decay=0.0)
-        self.spec = format_spec("muon", {"lr": lr, "momentum": momentum, "adamw_lr": adamw_lr, "weight_decay": 0.0})
+        self.base, self.momentum, self.adamw = (
+            lr,
+            momentum,
+            AdamW(adamw_lr, beta2=0.999, weight_decay=0.0),
+        )
+        self.spec = format_spec(
+            "muon", {"lr": lr, "momentum": momentum, "adamw_lr": adamw_lr, "weight_decay": 0.0}
+        )
 
     def start(self, shape, dtype=float):
         self.adamw.start(shape, dtype)
@@ -305,7 +393,9 @@ class Muon:
         for _, rows, cols, offset in self.hidden:
             part = slice(offset, offset + rows * cols)
             orthogonalized = orthogonal(lookahead[..., part].reshape(*x.shape[:-1], rows, cols))
-            delta[..., part] = self.base * max(1, rows / cols) ** 0.5 * orthogonalized.reshape(*x.shape[:-1], -1)
+            delta[..., part] = (
+                self.base * max(1, rows / cols) ** 0.5 * orthogonalized.reshape(*x.shape[:-1], -1)
+            )
         return delta
 
 
@@ -356,7 +446,9 @@ class HeavyBall:
 
 
 class Velocity:
-    """GASLoC: adds a fraction of each node's displacement since the previous round, from the second round on."""
+    """GASLoC: adds a fraction of each node's displacement since the previous round, from the second
+    round on.
+    """
 
     def __init__(self, momentum):
         self.momentum, self.spec = momentum, format_spec("velocity", {"momentum": momentum})

@@ -1,4 +1,7 @@
-"""Reference PowerSGD (Vogels, Karimireddy, Jaggi 2019), with the interface of the codecs in compressors.py."""
+"""Reference PowerSGD (Vogels, Karimireddy, Jaggi 2019), with the interface of the codecs in
+compressors.py.
+"""
+
 import numpy as np
 
 from compressors import F32, Codec, mean
@@ -16,7 +19,11 @@ def orthonormal(p):
 
 
 class PowerSgd(Codec):
-    """Approximates each matrix as P Q' by one warm-started power iteration. Small tensors are sent uncompressed."""
+    """Approximates each matrix as P Q' by one warm-started power iteration.
+
+    Small tensors are sent uncompressed.
+    """
+
     all_reducible, num_rounds = True, 2
 
     def __init__(self, rank=2, min_compression=2):

@@ -1,8 +1,9 @@
 """Reference implementation of the training methods on the mlp task, in float64.
 
-Arrays have the axes seed, node and element. Codecs and adaptive schedules are stateful, so each seed has its own
-instances. Codecs work in float32.
+Arrays have the axes seed, node and element. Codecs and adaptive schedules are stateful, so each
+seed has its own instances. Codecs work in float32.
 """
+
 import dataclasses
 
 import numpy as np
@@ -15,6 +16,7 @@ from policies import AverageStats, Schedule, Sgd
 @dataclasses.dataclass
 class Method:
     """A recipe. Stateful policies are given as factories."""
+
     gradients: object = None  # codec factory, or True for dense
     topology: str = "none"
     schedule: object = Schedule
@@ -36,8 +38,18 @@ class Method:
     def spec(self):
         defaults = {field.name: field.default for field in dataclasses.fields(Method)}
         result = {"schedule": self.schedule().spec, "inner": self.inner().spec}
-        for name in ("topology", "consensus_step_size", "outer_every", "outer_on", "gossip_every", "correction", "group_size",
-                     "fragments", "merge", "delay"):
+        for name in (
+            "topology",
+            "consensus_step_size",
+            "outer_every",
+            "outer_on",
+            "gossip_every",
+            "correction",
+            "group_size",
+            "fragments",
+            "merge",
+            "delay",
+        ):
             if getattr(self, name) != defaults[name]:
                 result[name] = getattr(self, name)
         for name in ("gradients", "codec", "global_codec", "outer"):
@@ -48,7 +60,9 @@ class Method:
 
 
 def split_points(tensors, count):
-    """Yields the end offsets of `count` nearly equal segments, rounded down to matrix row boundaries."""
+    """Yields the end offsets of `count` nearly equal segments, rounded down to matrix row
+    boundaries.
+    """
     dim = tensors[-1][3] + tensors[-1][1] * tensors[-1][2]
     for k in range(1, count + 1):
         end = dim * k // count
@@ -104,8 +118,11 @@ class Replicas:
         self.psi, self.q, self.g_old = self.x, np.zeros_like(self.x), 0.0
         self.estimate, self.neighbor_sum = np.zeros_like(self.x), np.zeros_like(self.x)
         channels = [("gradients", GRADIENTS), ("codec", GOSSIP), ("global_codec", AVERAGE)]
-        self.codecs = {name: Codecs(getattr(method, name), task, channel) for name, channel in channels
-                       if callable(getattr(method, name))}
+        self.codecs = {
+            name: Codecs(getattr(method, name), task, channel)
+            for name, channel in channels
+            if callable(getattr(method, name))
+        }
 
     def model(self):
         return self.x / self.w
@@ -132,8 +149,14 @@ class Replicas:
             self.x = psi
 
     def weights(self, step):
-        """Returns the mixing matrix. The k-th node of each group mixes with the k-th nodes of other groups."""
-        size, phase = self.method.group_size, step // max(self.method.gossip_every, self.method.delay)
+        """Returns the mixing matrix.
+
+        The k-th node of each group mixes with the k-th nodes of other groups.
+        """
+        size, phase = (
+            self.method.group_size,
+            step // max(self.method.gossip_every, self.method.delay),
+        )
         return np.kron(mixing(self.method.topology, self.n // size, phase), np.eye(size))
 
     def gossip(self, x, step):
@@ -152,10 +175,15 @@ class Replicas:
         x, anchor = self.x[seeds, :, segment], self.anchor[seeds, None, segment]
         if "global_codec" not in self.codecs:
             return x.mean(axis=1)
-        return anchor[:, 0] + self.codecs["global_codec"].exchange(x - anchor, step, self.method.delay > 0)[:, 0]
+        return (
+            anchor[:, 0]
+            + self.codecs["global_codec"].exchange(x - anchor, step, self.method.delay > 0)[:, 0]
+        )
 
     def after_average(self, seeds, average, segment, step):
-        """Applies the outer optimizer to the averages of `seeds` if it is due, and updates the anchor."""
+        """Applies the outer optimizer to the averages of `seeds` if it is due, and updates the
+        anchor.
+        """
         self.averages[seeds] += segment.stop == self.task.dim  # counted after the last fragment
         if self.owns_anchors:  # all nodes restart from the average
             self.outer.start(self.x.shape)
@@ -175,7 +203,9 @@ class Replicas:
         distances = ((x - x.mean(axis=1, keepdims=True)) ** 2).sum(axis=2).mean(axis=1)
         before = self.inner.lr(step - 1) if step else 0
         for seed, distance in zip(seeds, distances):
-            self.schedules[seed].observe(AverageStats(step, self.losses[seed] / self.counted[seed], distance, lr, before))
+            self.schedules[seed].observe(
+                AverageStats(step, self.losses[seed] / self.counted[seed], distance, lr, before)
+            )
         self.losses[seeds] = self.counted[seeds] = 0
         whole = self.segments[0]
         return self.after_average(seeds, self.reduce(seeds, whole, step), whole, step)[:, None]
@@ -233,9 +263,14 @@ class Replicas:
         interval = self.schedules[0].period // len(self.segments)
         if (step + 1) % interval:
             return
-        segment, seeds = self.segments[((step + 1) // interval - 1) % len(self.segments)], np.arange(len(self.x))
+        segment, seeds = (
+            self.segments[((step + 1) // interval - 1) % len(self.segments)],
+            np.arange(len(self.x)),
+        )
         average = self.after_average(seeds, self.reduce(seeds, segment, step), segment, step)
-        self.x[..., segment] = (1 - self.method.merge) * average[:, None] + self.method.merge * self.x[..., segment]
+        self.x[..., segment] = (1 - self.method.merge) * average[
+            :, None
+        ] + self.method.merge * self.x[..., segment]
 
     def step(self, step):
         due = [schedule.due(step) for schedule in self.schedules]

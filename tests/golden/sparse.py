@@ -1,8 +1,10 @@
 #!/usr/bin/python3
-"""Computes the indices that the sparse codecs of compressors.py select, and messages of the `sparse` codec.
+"""Computes the indices that the sparse codecs of compressors.py select, and messages of the
+`sparse` codec.
 
     sparse.py       writes sparse.json, the expected values for gaussiank_test.cpp, randk_test.cpp and sparse_test.cpp
 """
+
 import json
 import pathlib
 
@@ -18,15 +20,26 @@ def gaussian(name, v, density):
     codec.start(1, [(1, v.size)])
     selected = codec.select(v)
     assert codec.margin > 1e-6, f"{name}: a value is too close to the threshold"
-    return {"name": name, "density": density, "v": v.tolist(), "indices": np.flatnonzero(selected).tolist()}
+    return {
+        "name": name,
+        "density": density,
+        "v": v.tolist(),
+        "indices": np.flatnonzero(selected).tolist(),
+    }
 
 
 def random(seed, size, density):
     codec = RandK(density)
     codec.start(1, [(1, size)])
-    v = np.arange(1, size + 1, dtype=F32)[None, :]  # nonzero, so that every selected element is visible
+    # Nonzero, so that every selected element is visible.
+    v = np.arange(1, size + 1, dtype=F32)[None, :]
     decoded = codec.roundtrip(v, StepKeys(0, [], Key(seed)))
-    return {"seed": seed, "size": size, "density": density, "indices": np.flatnonzero(decoded).tolist()}
+    return {
+        "seed": seed,
+        "size": size,
+        "density": density,
+        "indices": np.flatnonzero(decoded).tolist(),
+    }
 
 
 def truncate(x, bits):
@@ -36,16 +49,28 @@ def truncate(x, bits):
 
 
 def sparse_block(v, group_size, levels):
-    """Returns the bytes of one block, as specified in docs/reference/wire-format.md, and its decoded values."""
+    """Returns the bytes of one block, as specified in docs/reference/wire-format.md, and its
+    decoded values.
+    """
     groups, magnitudes = -(-v.size // group_size), truncate(np.abs(v).astype(float), 13)
     rows = np.array([magnitudes[g::groups].argmax() for g in range(groups)])
-    indices, unit = rows * groups + np.arange(groups), truncate(max(magnitudes.max(), 2.0**-95), 1) / 2**15
+    indices, unit = (
+        rows * groups + np.arange(groups),
+        truncate(max(magnitudes.max(), 2.0**-95), 1) / 2**15,
+    )
     sizes = (magnitudes[indices] / unit).astype(int)
-    step = max(1, sizes.sum() // max(1, np.count_nonzero(sizes)) if levels == 1 else sizes.max() // levels)
+    step = max(
+        1, sizes.sum() // max(1, np.count_nonzero(sizes)) if levels == 1 else sizes.max() // levels
+    )
     multiples = np.minimum(levels, np.floor(sizes / step + 0.5)).astype(int)
-    scale = truncate(unit * min(sizes @ multiples // max(1, multiples @ multiples), 65535 // levels), 8)
+    scale = truncate(
+        unit * min(sizes @ multiples // max(1, multiples @ multiples), 65535 // levels), 8
+    )
     codes = np.where(multiples > 0, 2 * (rows + multiples) + (v[indices] < 0), 0)
-    planes = [np.packbits(codes >> bit & 1, bitorder="little").tobytes() for bit in range((2 * group_size * levels).bit_length())]
+    planes = [
+        np.packbits(codes >> bit & 1, bitorder="little").tobytes()
+        for bit in range((2 * group_size * levels).bit_length())
+    ]
     decoded = np.zeros_like(v)
     decoded[indices] = np.sign(v[indices]) * multiples * scale
     return F32(scale).tobytes()[2:] + b"".join(planes), decoded
@@ -53,10 +78,12 @@ def sparse_block(v, group_size, levels):
 
 def sparse_message(v, density, bits):
     """Returns a message and its decoded values."""
-    group_size, levels = int(1 / density + 0.5), 2**(bits - 1) - 1
+    group_size, levels = int(1 / density + 0.5), 2 ** (bits - 1) - 1
     blocks = np.split(v, range(63 * group_size, v.size, 63 * group_size))
     parts, decoded = zip(*(sparse_block(block, group_size, levels) for block in blocks))
-    return group_size.to_bytes(2, "little") + bytes([levels]) + b"".join(parts), np.concatenate(decoded)
+    return group_size.to_bytes(2, "little") + bytes([levels]) + b"".join(parts), np.concatenate(
+        decoded
+    )
 
 
 def sparse_case(size, zeros, density, bits):
@@ -80,9 +107,17 @@ def main():
         gaussian("light tails", np.sin(9 * normal) + 0.01 * normal, 0.25),
         gaussian("mostly zero", np.where(normal > 2, normal, 0), 0.3),
     ]
-    randk = [random(0, 1, 1), random(1, 100, 0.1), random(2, 1001, 0.0301), random(2**64 - 1, 37, 0.5)]
-    sparse = [sparse_case(size, zeros, density, bits) for size, zeros in ((37, 1), (140_000, 0), (140_000, 93_000))
-              for density, bits in ((0.001, 2), (1 / 64, 2), (0.15, 2), (1, 2), (1, 3), (1, 4))]
+    randk = [
+        random(0, 1, 1),
+        random(1, 100, 0.1),
+        random(2, 1001, 0.0301),
+        random(2**64 - 1, 37, 0.5),
+    ]
+    sparse = [
+        sparse_case(size, zeros, density, bits)
+        for size, zeros in ((37, 1), (140_000, 0), (140_000, 93_000))
+        for density, bits in ((0.001, 2), (1 / 64, 2), (0.15, 2), (1, 2), (1, 3), (1, 4))
+    ]
     text = json.dumps({"gaussiank": gaussiank, "randk": randk, "sparse": sparse})
     pathlib.Path(__file__).with_name("sparse.json").write_text(text + "\n")
 

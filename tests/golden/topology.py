@@ -1,7 +1,9 @@
-"""Writes topology.json: spectral properties of mixing matrices, computed by brute force or sampling.
+"""Writes topology.json: spectral properties of mixing matrices, computed by brute force or
+sampling.
 
 Run: python3 topology.py (one minute). W[i, j] is the weight that node i gives to node j.
 """
+
 import itertools
 import json
 import pathlib
@@ -24,11 +26,17 @@ def one_peer(n):
     product = np.eye(n)
     for phase in range(len(mixing.hops(n))):
         product = mixing.one_peer(n, phase) @ product
-    return {"n": n, "step": norm(mixing.one_peer(n, 0) - uniform(n)), "period": norm(product - uniform(n))}
+    return {
+        "n": n,
+        "step": norm(mixing.one_peer(n, 0) - uniform(n)),
+        "period": norm(product - uniform(n)),
+    }
 
 
 def regular(n, degree, rng):
-    """Returns beta of a connected simple regular graph, sampled from the pairing model by rejection."""
+    """Returns beta of a connected simple regular graph, sampled from the pairing model by
+    rejection.
+    """
     while True:
         stubs = rng.permutation(np.repeat(np.arange(n), degree)).reshape(-1, 2)
         keys = {tuple(sorted(pair)) for pair in stubs.tolist()}
@@ -44,12 +52,20 @@ def random_regular(n, degree, samples=300):
     rng = np.random.default_rng(n * 10 + degree)
     betas = [regular(n, degree, rng) for _ in range(samples)]
     stddev = float(np.std(betas, ddof=1))
-    return {"n": n, "degree": degree, "draws": samples, "mean": float(np.mean(betas)), "deviation": stddev}
+    return {
+        "n": n,
+        "degree": degree,
+        "draws": samples,
+        "mean": float(np.mean(betas)),
+        "deviation": stddev,
+    }
 
 
 def push(n, degree):
     """Returns sqrt(|E[(I - J) W'W (I - J)]|), enumerating all choices of receivers."""
-    choices = [list(itertools.combinations([i for i in range(n) if i != j], degree)) for j in range(n)]
+    choices = [
+        list(itertools.combinations([i for i in range(n) if i != j], degree)) for j in range(n)
+    ]
     mean = np.zeros((n, n))
     count = 0
     for selected in itertools.product(*choices):
@@ -74,7 +90,9 @@ def laplacian(edges, n):
 
 
 def matcha(n, matchings, budget):
-    """Solves MATCHA for three matchings: the probabilities by grid refinement, the step size by a line search."""
+    """Solves MATCHA for three matchings: the probabilities by grid refinement, the step size by a
+    line search.
+    """
     laplacians = [laplacian(edges, n) for edges in matchings]
     total = budget * 3
 
@@ -87,7 +105,11 @@ def matcha(n, matchings, budget):
     best, width = (total / 3,) * 3, 1.0
     for _ in range(12):
         steps = np.linspace(-width, width, 21)
-        candidates = [(best[0] + s, best[1] + t, total - best[0] - s - best[1] - t) for s in steps for t in steps]
+        candidates = [
+            (best[0] + s, best[1] + t, total - best[0] - s - best[1] - t)
+            for s in steps
+            for t in steps
+        ]
         best = max(filter(feasible, candidates), key=connectivity)
         width /= 3
 
@@ -107,8 +129,13 @@ def matcha(n, matchings, budget):
         step_sizes = np.linspace(step_size - width, step_size + width, 201)
         step_size = min(step_sizes, key=contraction)
     return {
-        "n": n, "matchings": matchings, "budget": budget, "connectivity": float(connectivity(best)),
-        "probabilities": [float(q) for q in best], "pull": float(step_size), "beta": float(np.sqrt(contraction(step_size))),
+        "n": n,
+        "matchings": matchings,
+        "budget": budget,
+        "connectivity": float(connectivity(best)),
+        "probabilities": [float(q) for q in best],
+        "pull": float(step_size),
+        "beta": float(np.sqrt(contraction(step_size))),
     }
 
 
@@ -124,5 +151,8 @@ if __name__ == "__main__":
         "matcha": [matcha(5, RING_5, 1.0), matcha(9, RING_9, 0.5), matcha(6, LADDER_6, 0.4)],
     }
     path = pathlib.Path(__file__).with_suffix(".json")
-    lines = [f' "{kind}": [\n  ' + ",\n  ".join(map(json.dumps, cases)) + "\n ]" for kind, cases in document.items()]
+    lines = [
+        f' "{kind}": [\n  ' + ",\n  ".join(map(json.dumps, cases)) + "\n ]"
+        for kind, cases in document.items()
+    ]
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")

@@ -3,10 +3,12 @@
 
     trajectories.py          writes trajectories.json
 
-Each record holds every node's x after the given number of steps, divided by its weight under push-sum. The last record is
-taken after the round in flight and any deferred global average have completed. `globals` counts global averages.
-`messages` and `bytes` are totals sent per node, averaged over nodes. In recipes, GOLDEN stands for this directory.
+Each record holds every node's x after the given number of steps, divided by its weight under
+push-sum. The last record is taken after the round in flight and any deferred global average have
+completed. `globals` counts global averages. `messages` and `bytes` are totals sent per node,
+averaged over nodes. In recipes, GOLDEN stands for this directory.
 """
+
 import dataclasses
 import json
 import pathlib
@@ -25,7 +27,10 @@ RECORDED = (4, 31, 58)  # and the last step
 
 def simulate(case, nodes, seed, start=0.0):
     recipe, task = case.recipe(), dataclasses.replace(case.task, nodes=nodes, seed=seed)
-    run, results = (LookaheadRun if recipe.delay_correction == "lookahead" else Run)(recipe, task, case.steps), {}
+    run, results = (
+        (LookaheadRun if recipe.delay_correction == "lookahead" else Run)(recipe, task, case.steps),
+        {},
+    )
     run.x += run.x.dtype.type(start)
     for step in range(case.steps):
         run.step(step)
@@ -37,7 +42,10 @@ def simulate(case, nodes, seed, start=0.0):
 
 
 def is_stable(case, run):
-    """Returns whether a 1e-6 perturbation of the start stays below 4e-6. Power iteration can amplify rounding errors."""
+    """Returns whether a 1e-6 perturbation of the start stays below 4e-6.
+
+    Power iteration can amplify rounding errors.
+    """
     if not isinstance(run.recipe.gradients, PowerSgd):
         return True
     perturbed, _ = simulate(case, run.n, run.task.seed, 1e-6)
@@ -47,7 +55,9 @@ def is_stable(case, run):
 def make_record(case, nodes):
     """Returns the record for the first seed at which no decision is close to its threshold."""
     runs = (simulate(case, nodes, seed) for seed in range(7, 107))
-    run, results = next((run, results) for run, results in runs if run.margin() > MARGIN and is_stable(case, run))
+    run, results = next(
+        (run, results) for run, results in runs if run.margin() > MARGIN and is_stable(case, run)
+    )
     return {
         "name": f"{case.name}, {nodes} nodes",
         "recipe": run.recipe.spec() | {"seed": run.task.seed},

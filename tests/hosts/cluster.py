@@ -51,7 +51,12 @@ class Process:
         self.log = log
         with open(log, "w") as sink:
             self.popen = subprocess.Popen(
-                args, cwd=log.parent, env=environment, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink
+                args,
+                cwd=log.parent,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=sink,
+                stderr=sink,
             )
 
     def output(self):

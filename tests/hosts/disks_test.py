@@ -15,7 +15,9 @@ class LocalDisks(cluster.HostsTestCase):
         self.on_each("mount", "-t", "tmpfs", "none", str(self.disk))
 
     def on(self, host, *args):
-        result = subprocess.run(["on-host", str(host), *args], capture_output=True, text=True, check=True)
+        result = subprocess.run(
+            ["on-host", str(host), *args], capture_output=True, text=True, check=True
+        )
         return result.stdout.split()
 
     def on_each(self, *args):
@@ -23,7 +25,18 @@ class LocalDisks(cluster.HostsTestCase):
 
     def train(self, *extra, save=10, out="run", code=0):
         """Trains on all hosts and returns their combined output."""
-        args = [cluster.PROGRAM, "run", "--backend", "tcp", "--task", "quadratic(dim=20000)", "--save-every", str(save), "--log-every", "10"]
+        args = [
+            cluster.PROGRAM,
+            "run",
+            "--backend",
+            "tcp",
+            "--task",
+            "quadratic(dim=20000)",
+            "--save-every",
+            str(save),
+            "--log-every",
+            "10",
+        ]
         args += ["--steps", "60", "--eval-every", "0", "--out", str(self.disk / out), *extra]
         ranks = self.start_ranks(args, HOSTS)
         for rank in ranks:
@@ -34,10 +47,16 @@ class LocalDisks(cluster.HostsTestCase):
         return self.on(1, "sha256sum", str(self.disk / out / "model.safetensors"))[0]
 
     def checkpoints(self, out="run"):
-        return self.on_each("sh", "-c", f"ls -d {self.disk / out}/checkpoints/step-*/committed | grep -o 'step-[0-9]*'")
+        return self.on_each(
+            "sh",
+            "-c",
+            f"ls -d {self.disk / out}/checkpoints/step-*/committed | grep -o 'step-[0-9]*'",
+        )
 
     def latest(self):
-        return int(self.on(2, "cat", str(self.disk / "run/checkpoints/latest"))[0].removeprefix("step-"))
+        return int(
+            self.on(2, "cat", str(self.disk / "run/checkpoints/latest"))[0].removeprefix("step-")
+        )
 
     def stop(self, ranks):
         """Terminates the ranks and returns the step of their last checkpoint."""
@@ -53,23 +72,43 @@ class LocalDisks(cluster.HostsTestCase):
         self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
         for host in (1, 2):
             self.on(host, "rm", str(self.disk / "run/checkpoints/step-50/committed"))
-            self.on(1, "rm", str(self.disk / "run/run.jsonl"), str(self.disk / "run/model.safetensors"))
+            self.on(
+                1, "rm", str(self.disk / "run/run.jsonl"), str(self.disk / "run/model.safetensors")
+            )
             self.train("--resume", "auto")
             self.assertEqual(self.model(), model)
             self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
 
     def test_resumes_after_rank_0_rejoins(self):
-        args = [cluster.PROGRAM, "run", "--backend", "tcp", "--min-ranks", "1", "--task", "quadratic", "--save-every", "200", *cluster.ENDLESS]
+        args = [
+            cluster.PROGRAM,
+            "run",
+            "--backend",
+            "tcp",
+            "--min-ranks",
+            "1",
+            "--task",
+            "quadratic",
+            "--save-every",
+            "200",
+            *cluster.ENDLESS,
+        ]
         args += ["--out", str(self.disk / "run"), "--resume", "auto"]
         first, second = self.start_ranks(args, HOSTS)
-        self.wait_until(lambda: self.on(2, "sh", "-c", f"ls {self.disk}/run/checkpoints/latest || true"), [first, second])
+        self.wait_until(
+            lambda: self.on(2, "sh", "-c", f"ls {self.disk}/run/checkpoints/latest || true"),
+            [first, second],
+        )
         first.kill()
         self.wait_until(lambda: "continuing with 1" in second.output(), [second])
         first = self.start_rank(args, 0, HOSTS)
         self.wait_until(lambda: "has joined" in second.output(), [first, second])
         stopped_at = self.stop([first, second])
         ranks = self.start_ranks(args, HOSTS)
-        self.wait_until(lambda: f"resuming from the averaged model at step {stopped_at}," in ranks[0].output(), ranks)
+        self.wait_until(
+            lambda: f"resuming from the averaged model at step {stopped_at}," in ranks[0].output(),
+            ranks,
+        )
         self.wait_until(lambda: self.latest() > stopped_at, ranks)
 
     def test_reports_missing_checkpoint(self):
@@ -85,7 +124,19 @@ class LocalDisks(cluster.HostsTestCase):
 
     def test_force_keeps_checkpoints_until_rendezvous(self):
         self.train()
-        alone = self.start_rank([cluster.PROGRAM, "run", "--backend", "tcp(start_timeout_s=0.3)", "--out", str(self.disk / "run"), "--force"], 0, HOSTS)
+        alone = self.start_rank(
+            [
+                cluster.PROGRAM,
+                "run",
+                "--backend",
+                "tcp(start_timeout_s=0.3)",
+                "--out",
+                str(self.disk / "run"),
+                "--force",
+            ],
+            0,
+            HOSTS,
+        )
         self.assertEqual(self.finish(alone), 2)
         self.assertEqual(self.checkpoints(), [["step-40", "step-50"]] * HOSTS)
 
@@ -99,7 +150,8 @@ class LocalDisks(cluster.HostsTestCase):
     def test_continues_with_full_disk(self):
         self.train(out="roomy")
         self.on(2, "umount", str(self.disk))
-        self.on(2, "mount", "-t", "tmpfs", "-o", "size=200k", "none", str(self.disk))  # fits one 160 kB checkpoint
+        # Fits one 160 kB checkpoint.
+        self.on(2, "mount", "-t", "tmpfs", "-o", "size=200k", "none", str(self.disk))
         output = self.train()
         self.assertIn("no checkpoint of step 20: rank 1 could not write", output)
         self.assertEqual(self.model(), self.model("roomy"))

@@ -1,4 +1,6 @@
-"""Runs the tagged code blocks of the multi-node and fault tolerance guides, such as `bash hosts`, on virtual hosts."""
+"""Runs the tagged code blocks of the multi-node and fault tolerance guides, such as `bash hosts`,
+on virtual hosts.
+"""
 
 import os
 import pathlib
@@ -36,11 +38,15 @@ def blocks(tag):
 
 
 def script(block):
-    """Returns a script that runs lines ending in `# on HOST` there concurrently, and the rest on host 1. All must succeed."""
+    """Returns a script that runs lines ending in `# on HOST` there concurrently, and the rest on
+    host 1. All must succeed.
+    """
     lines = ["set -eu", "parts=()"]
     for line in block.splitlines():
         remote = re.search(r"^(.*?) +# on (\S+)$", line)
-        lines.append(f"on-host {remote[2]} sh -c {shlex.quote(remote[1])} & parts+=($!)" if remote else line)
+        lines.append(
+            f"on-host {remote[2]} sh -c {shlex.quote(remote[1])} & parts+=($!)" if remote else line
+        )
     lines.append('for part in "${parts[@]}"; do wait "$part"; done')
     return "\n".join(lines)
 
@@ -57,7 +63,9 @@ class DocsTestCase(cluster.HostsTestCase):
         self.env = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(self.directory)}
 
     def run_block(self, block, **env):
-        output = self.run_checked(["on-host", "1", "bash", "-c", script(block)], **{**self.env, **env})
+        output = self.run_checked(
+            ["on-host", "1", "bash", "-c", script(block)], **{**self.env, **env}
+        )
         self.assertRegex(output, r"results: \S+, report:")
         return output
 
@@ -88,7 +96,10 @@ class Commands(DocsTestCase):
 
     def test_every_tag_is_covered(self):
         tags = {tag for tag, _ in BLOCK.findall(TEXT)}
-        self.assertEqual(tags, {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic"})
+        self.assertEqual(
+            tags,
+            {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic"},
+        )
 
 
 @unittest.skipUnless(cluster.has_mpi(), "mpirun not found, or tacit was built without MPI")
@@ -100,12 +111,16 @@ class Mpirun(DocsTestCase):
         self.assertIn("host2", self.run_blocks("mpirun_hosts", **self.secret_file())[0])
 
 
-@unittest.skipUnless(shutil.which("torchrun"), "torchrun not found; run scripts/install-python-deps")
+@unittest.skipUnless(
+    shutil.which("torchrun"), "torchrun not found; run scripts/install-python-deps"
+)
 class Torchrun(DocsTestCase):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        probe = subprocess.run(["torchrun", "--no_python", "true"], capture_output=True, text=True, check=False)
+        probe = subprocess.run(
+            ["torchrun", "--no_python", "true"], capture_output=True, text=True, check=False
+        )
         if "without libuv" in probe.stderr:
             raise unittest.SkipTest("torchrun requires libuv, but PyTorch was built without it")
 

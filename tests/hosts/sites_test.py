@@ -1,4 +1,6 @@
-"""Tests `tacit doctor --sites` behind real firewalls, the guide to SSH tunnels, and encryption on the wire."""
+"""Tests `tacit doctor --sites` behind real firewalls, the guide to SSH tunnels, and encryption on
+the wire.
+"""
 
 import pathlib
 import re
@@ -21,10 +23,18 @@ class Doctor(cluster.HostsTestCase):
 
     def doctor(self, sites, *flags, join="host1", advertise=""):
         """Returns the exit codes and the outputs."""
-        processes = [self.start(["on-host", str(host), cluster.PROGRAM, "doctor", f"--sites={sites}", *flags],
-                                TACIT_SECRET=self.secret, TACIT_JOIN=join if host > 1 else "",
-                                TACIT_ADVERTISE="" if host > 1 else advertise) for host in range(1, sites + 1)]
-        return [self.finish(process, 120) for process in processes], [process.output() for process in processes]
+        processes = [
+            self.start(
+                ["on-host", str(host), cluster.PROGRAM, "doctor", f"--sites={sites}", *flags],
+                TACIT_SECRET=self.secret,
+                TACIT_JOIN=join if host > 1 else "",
+                TACIT_ADVERTISE="" if host > 1 else advertise,
+            )
+            for host in range(1, sites + 1)
+        ]
+        return [self.finish(process, 120) for process in processes], [
+            process.output() for process in processes
+        ]
 
     def test_measures_a_link_that_only_one_side_can_dial(self):
         self.refuse_inbound(2)
@@ -32,18 +42,26 @@ class Doctor(cluster.HostsTestCase):
         self.assertEqual(codes, [0, 0], outputs)
         self.assertNotIn("cannot reach", outputs[1])
         for row in (r"host1 +host2 +reverse", r"host2 +host1 +direct"):
-            self.assertLess(float(re.search(row + r" +\S+ +(\S+)", outputs[0])[1]), 210)  # the link's rate is 200
+            # The link's rate is 200.
+            self.assertLess(float(re.search(row + r" +\S+ +(\S+)", outputs[0])[1]), 210)
 
     def test_reports_an_unreachable_first_site(self):
         self.refuse_inbound(1)
         codes, outputs = self.doctor(2, "--timeout=4")
         self.assertEqual(codes, [2, 2], outputs)
         self.assertIn("only 1 of 2 sites have connected", outputs[0])
-        self.assertRegex(outputs[1], "host2: cannot connect to 10.77.0.1, port 29600: no connection.* allows inbound TCP")
+        self.assertRegex(
+            outputs[1],
+            "host2: cannot connect to 10.77.0.1, port 29600: no connection.* allows inbound TCP",
+        )
 
     def check_forwarding(self, codes, outputs):
         self.assertEqual(codes, [0, 0, 0], outputs)
-        self.assertEqual(len(re.findall(r"host[23] +host[23] +via host1 +[\d.]+ +[\d.]+", outputs[2])), 2, outputs)
+        self.assertEqual(
+            len(re.findall(r"host[23] +host[23] +via host1 +[\d.]+ +[\d.]+", outputs[2])),
+            2,
+            outputs,
+        )
         self.assertIn("host2 and host3 communicate through host1", outputs[0])
 
     def test_forwards_between_two_sites_that_refuse_connections(self):
@@ -53,14 +71,32 @@ class Doctor(cluster.HostsTestCase):
     @unittest.skipUnless(SSHD.exists(), "sshd not found; run scripts/install-deps --sshd")
     def test_one_tunnel_connects_sites_without_any_open_port(self):
         self.refuse_inbound(1, 2, 3)
-        blocks, key = dict(re.findall(r"```\w+ (\w+)\n(.*?)```", GUIDE.read_text(), re.DOTALL)), self.directory / "key"
+        blocks, key = (
+            dict(re.findall(r"```\w+ (\w+)\n(.*?)```", GUIDE.read_text(), re.DOTALL)),
+            self.directory / "key",
+        )
         self.run_checked(["ssh-keygen", "-t", "ed25519", "-N", "", "-f", key])
-        (self.directory / "config").write_text(f"{blocks['sshd_config']}AuthorizedKeysFile {key}.pub\nStrictModes no\n")
+        (self.directory / "config").write_text(
+            f"{blocks['sshd_config']}AuthorizedKeysFile {key}.pub\nStrictModes no\n"
+        )
         firewalls.run(4, "sh", "-c", "mount -t tmpfs tmpfs /run && mkdir /run/sshd")
-        server = self.start(["on-host", "4", SSHD, "-De", "-h", key, "-f", self.directory / "config"])
+        server = self.start(
+            ["on-host", "4", SSHD, "-De", "-h", key, "-f", self.directory / "config"]
+        )
         self.wait_until(lambda: "listening" in server.output(), [server])
-        tunnel = self.start(["on-host", "1", "/usr/bin/ssh", "-Fnone", "-i", key, "-oStrictHostKeyChecking=no",
-                             "-oUserKnownHostsFile=/dev/null", *blocks["tunnel"].replace("server.example.org", "host4").split()[1:]])
+        tunnel = self.start(
+            [
+                "on-host",
+                "1",
+                "/usr/bin/ssh",
+                "-Fnone",
+                "-i",
+                key,
+                "-oStrictHostKeyChecking=no",
+                "-oUserKnownHostsFile=/dev/null",
+                *blocks["tunnel"].replace("server.example.org", "host4").split()[1:],
+            ]
+        )
         self.wait_until(lambda: ":29600" in firewalls.run(4, "ss", "-ltn"), [server, tunnel])
         self.check_forwarding(*self.doctor(3, join="host4", advertise="host4"))
 
@@ -69,9 +105,13 @@ class Doctor(cluster.HostsTestCase):
 class Encryption(cluster.HostsTestCase):
     def capture(self, backend):
         file = self.directory / "capture"
-        tcpdump = self.start(["tcpdump", "-i", "port1", "-Z", "root", "--immediate-mode", "-w", str(file)])
+        tcpdump = self.start(
+            ["tcpdump", "-i", "port1", "-Z", "root", "--immediate-mode", "-w", str(file)]
+        )
         self.wait_until(lambda: "listening" in tcpdump.output(), [tcpdump])
-        for rank in self.start_ranks([cluster.PROGRAM, "run", "--backend", backend, "--steps", "50"], 2):
+        for rank in self.start_ranks(
+            [cluster.PROGRAM, "run", "--backend", backend, "--steps", "50"], 2
+        ):
             self.assertEqual(self.finish(rank), 0, rank.output())
         tcpdump.popen.terminate()
         self.finish(tcpdump)

@@ -1,4 +1,6 @@
-"""Runs examples/sites/site.sbatch under a real Slurm controller, with a node on each of two virtual hosts."""
+"""Runs examples/sites/site.sbatch under a real Slurm controller, with a node on each of two virtual
+hosts.
+"""
 
 import os
 import pathlib
@@ -41,35 +43,69 @@ print("final model", model.weight.tolist())
 class Slurm(cluster.HostsTestCase):
     def start_slurm(self):
         (self.directory / "slurm.conf").write_text(CONFIG.format(self.directory))
-        (self.directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused, but autodetection would fail
+        # Unused, but autodetection would fail.
+        (self.directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         (self.directory / "munge.key").write_bytes(os.urandom(128))
         self.base_env["SLURM_CONF"] = str(self.directory / "slurm.conf")
-        munge = self.start(["munged", "--foreground", "--force", f"--socket={self.directory}/munge.socket",
-                            *(f"--{kind}-file={self.directory}/munge.{kind}" for kind in ("key", "pid", "seed"))])
+        munge = self.start(
+            [
+                "munged",
+                "--foreground",
+                "--force",
+                f"--socket={self.directory}/munge.socket",
+                *(
+                    f"--{kind}-file={self.directory}/munge.{kind}"
+                    for kind in ("key", "pid", "seed")
+                ),
+            ]
+        )
         self.wait_until((self.directory / "munge.socket").exists, [munge])
-        return [self.start(["on-host", str(host), "slurmctld" if host == 1 else "slurmd", "-D"]) for host in (1, 2, 3)]
+        return [
+            self.start(["on-host", str(host), "slurmctld" if host == 1 else "slurmd", "-D"])
+            for host in (1, 2, 3)
+        ]
 
     def slurm(self, *command, **env):
         return self.run_checked(["on-host", "1", *command], **env).strip()
 
     def test_a_site_leaves_before_its_time_limit_and_rejoins_from_another_node(self):
         library = pathlib.Path(cluster.PROGRAM).parent / "src/libtacit_c.so"
-        self.base_env |= {"TACIT_SECRET": self.secret, "PYTHONPATH": str(ROOT / "python"), "TACIT_LIBRARY": str(library)}
+        self.base_env |= {
+            "TACIT_SECRET": self.secret,
+            "PYTHONPATH": str(ROOT / "python"),
+            "TACIT_LIBRARY": str(library),
+        }
         (self.directory / "train.py").write_text(SCRIPT)
         (log := self.directory / "site.log").touch()
         self.addCleanup(lambda: print(log.read_text()))
-        daemons, first = self.start_slurm(), self.start(["on-host", "4", "python3", "-B", "train.py"])
-        job = self.slurm("sbatch", "--parsable", f"--output={log}", ROOT / "examples/sites/site.sbatch", "train.py", TACIT_JOIN="host4")
+        daemons, first = (
+            self.start_slurm(),
+            self.start(["on-host", "4", "python3", "-B", "train.py"]),
+        )
+        job = self.slurm(
+            "sbatch",
+            "--parsable",
+            f"--output={log}",
+            ROOT / "examples/sites/site.sbatch",
+            "train.py",
+            TACIT_JOIN="host4",
+        )
         self.wait_until(lambda: "takes whole batches" in log.read_text(), [first, *daemons])
         node = self.slurm("squeue", "--noheader", "--format=%N")
         self.slurm("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=test")
         self.slurm("scancel", "--batch", "--signal=USR1", job)
-        self.wait_until(lambda: log.read_text().count(f"site lab-{job} has joined host4") == 2, [first, *daemons], 100)
+        self.wait_until(
+            lambda: log.read_text().count(f"site lab-{job} has joined host4") == 2,
+            [first, *daemons],
+            100,
+        )
         self.assertIn("has received SIGTERM, and leaves the job", log.read_text())
         self.assertNotEqual(self.slurm("squeue", "--noheader", "--format=%N"), node)
         (self.directory / "stop").touch()
         self.assertEqual(self.finish(first), 0, first.output())
-        self.wait_until(lambda: "JobState=COMPLETED" in self.slurm("scontrol", "show", "job", job), daemons)
+        self.wait_until(
+            lambda: "JobState=COMPLETED" in self.slurm("scontrol", "show", "job", job), daemons
+        )
         self.assertIn(re.search("final model .*", first.output())[0], log.read_text())
 
 

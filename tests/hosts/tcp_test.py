@@ -1,4 +1,6 @@
-"""Tests the tcp backend across hosts: bitwise equality with threads, traffic counts, authentication and interface binding."""
+"""Tests the tcp backend across hosts: bitwise equality with threads, traffic counts, authentication
+and interface binding.
+"""
 
 import re
 
@@ -16,10 +18,14 @@ class Determinism(cluster.HostsTestCase):
         ranks = self.start_ranks([cluster.GOLDEN_NODE, "tcp"], nodes)
         for rank in ranks:
             self.assertEqual(self.finish(rank), 0, rank.output())
-        self.assertEqual(cluster.sorted_lines(rank.output() for rank in ranks), cluster.threads_output(nodes))
+        self.assertEqual(
+            cluster.sorted_lines(rank.output() for rank in ranks), cluster.threads_output(nodes)
+        )
         for k, rank in enumerate(ranks):
             self.assertGreater(reported_bytes(rank.output()), 100_000)
-            self.assertGreaterEqual(cluster.bytes_sent(k + 1) - before[k], reported_bytes(rank.output()))
+            self.assertGreaterEqual(
+                cluster.bytes_sent(k + 1) - before[k], reported_bytes(rank.output())
+            )
 
     def test_two_hosts_match_threads(self):
         self.check(2)
@@ -30,9 +36,13 @@ class Determinism(cluster.HostsTestCase):
 
 class Secrets(cluster.HostsTestCase):
     def test_external_listener_requires_secret(self):
-        for rank in self.start_ranks([cluster.PROGRAM, "run", "--backend", "tcp"], 2, TACIT_SECRET=""):
+        for rank in self.start_ranks(
+            [cluster.PROGRAM, "run", "--backend", "tcp"], 2, TACIT_SECRET=""
+        ):
             self.assertEqual(self.finish(rank), 2)
-            self.assertRegex(rank.output(), r"rank \d would listen on 10\.77\.0\.\d \(eth0\).* no secret is set")
+            self.assertRegex(
+                rank.output(), r"rank \d would listen on 10\.77\.0\.\d \(eth0\).* no secret is set"
+            )
             self.assertIn("openssl rand -hex 32", rank.output())
 
 

@@ -1,6 +1,8 @@
-"""Tests the mpi backend under mpirun: bitwise equality with threads, and errors that name the failed rank.
+"""Tests the mpi backend under mpirun: bitwise equality with threads, and errors that name the
+failed rank.
 
-TACIT_MPIRUN, TACIT_PROGRAM, TACIT_GOLDEN_NODE, TACIT_ROUNDS_NODE and TACIT_OWN_MPI_NODE name the executables.
+TACIT_MPIRUN, TACIT_PROGRAM, TACIT_GOLDEN_NODE, TACIT_ROUNDS_NODE and TACIT_OWN_MPI_NODE name the
+executables.
 """
 
 import os
@@ -21,15 +23,23 @@ OWN_MPI_NODE = os.environ["TACIT_OWN_MPI_NODE"]
 TIMEOUT_S = 120
 
 ALLOW_ROOT = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-IS_OPEN_MPI = "HYDRA" not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+IS_OPEN_MPI = (
+    "HYDRA" not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
+)
 # The tests start more ranks than there are cores.
-OVERSUBSCRIBE = ["--oversubscribe", "--bind-to", "none", "--mca", "mpi_yield_when_idle", "1"] if IS_OPEN_MPI else []
+OVERSUBSCRIBE = (
+    ["--oversubscribe", "--bind-to", "none", "--mca", "mpi_yield_when_idle", "1"]
+    if IS_OPEN_MPI
+    else []
+)
 
 
 def launch(*parts):
     """Returns an mpirun command for (rank count, command) pairs.
 
-    A shell script selects each rank's command, because mpirun of Open MPI 5.0.7 crashes when given several programs."""
+    A shell script selects each rank's command, because mpirun of Open MPI 5.0.7 crashes when given
+    several programs.
+    """
     size, script = 0, "rank=${OMPI_COMM_WORLD_RANK:-$PMI_RANK}"
     for ranks, args in parts:
         size += ranks
@@ -51,7 +61,9 @@ class Job(unittest.TestCase):
         self.log = open(self.directory / "log", "w+")
         self.addCleanup(self.log.close)
         environment = {**os.environ, **ALLOW_ROOT}
-        self.job = subprocess.Popen(command, env=environment, stdout=self.log, stderr=self.log, start_new_session=True)
+        self.job = subprocess.Popen(
+            command, env=environment, stdout=self.log, stderr=self.log, start_new_session=True
+        )
         self.addCleanup(self.kill)
 
     def kill(self):
@@ -72,7 +84,10 @@ class Job(unittest.TestCase):
         return (self.directory / "log").read_text()
 
     def pids(self):
-        return {int(rank): int(pid) for rank, pid in re.findall(r"^(\d+) +\S+ +(\d+)", self.output(), re.MULTILINE)}
+        return {
+            int(rank): int(pid)
+            for rank, pid in re.findall(r"^(\d+) +\S+ +(\d+)", self.output(), re.MULTILINE)
+        }
 
     def finish(self, seconds=TIMEOUT_S):
         """Waits for the job and returns its exit code."""
@@ -93,7 +108,9 @@ class Determinism(Job):
         return sorted({line for file in files for line in file.read_text().splitlines()})
 
     def check(self, ranks, backend="mpi"):
-        expected = subprocess.run([GOLDEN_NODE, f"threads(nodes={ranks})"], capture_output=True, text=True, check=True)
+        expected = subprocess.run(
+            [GOLDEN_NODE, f"threads(nodes={ranks})"], capture_output=True, text=True, check=True
+        )
         # Each rank writes to its own file, because lines in a shared pipe can interleave.
         own_file = 'exec "$0" "$1" > "$2.$$"'
         args = ["sh", "-c", own_file, GOLDEN_NODE, backend, str(self.directory / "out")]
@@ -143,7 +160,16 @@ class Rounds(Job):
 class Faults(Job):
     def command(self, backend, *extra):
         out = ["--out", str(self.directory / "run"), "--force"]
-        task = ["--task", "quadratic(dim=20000)", "--steps", "10000000", "--log-every", "20", "--eval-every", "0"]
+        task = [
+            "--task",
+            "quadratic(dim=20000)",
+            "--steps",
+            "10000000",
+            "--log-every",
+            "20",
+            "--eval-every",
+            "0",
+        ]
         return [PROGRAM, "run", "--backend", backend, *task, *out, *extra]
 
     def start_run(self, ranks, backend, *extra):
@@ -166,17 +192,23 @@ class Faults(Job):
                 self.signal(self.pids()[1], signal.SIGSTOP)
                 self.assertNotEqual(self.finish(30), 0)
                 self.assertLess(time.monotonic() - start_time, 20)
-                self.assertRegex(self.output(), r"no heartbeat from rank 1 \(host .*, pid \d+\) for \d+ s")
+                self.assertRegex(
+                    self.output(), r"no heartbeat from rank 1 \(host .*, pid \d+\) for \d+ s"
+                )
                 self.assertRegex(self.output(), r"Last known status:\n  rank \d .*")
 
     def test_reports_stopped_remote_rank(self):
-        self.start_run(4, f"mpi(heartbeat_timeout_s=2, {hosts(0, 0, 1, 1)})", "--method", "gossip-pga")
+        self.start_run(
+            4, f"mpi(heartbeat_timeout_s=2, {hosts(0, 0, 1, 1)})", "--method", "gossip-pga"
+        )
         self.signal(self.pids()[3], signal.SIGSTOP)
         self.assertNotEqual(self.finish(30), 0)
         self.assertIn("no heartbeat from rank 3", self.output())
 
     def test_reports_stopped_host_leader(self):
-        self.start_run(4, f"mpi(heartbeat_timeout_s=2, {hosts(0, 0, 1, 1)})", "--method", "gossip-pga")
+        self.start_run(
+            4, f"mpi(heartbeat_timeout_s=2, {hosts(0, 0, 1, 1)})", "--method", "gossip-pga"
+        )
         self.signal(self.pids()[2], signal.SIGSTOP)
         self.assertNotEqual(self.finish(30), 0)
         self.assertIn("no heartbeat from rank 2", self.output())
@@ -185,14 +217,22 @@ class Faults(Job):
         self.start_run(2, "mpi(timeout_s=1, heartbeat_timeout_s=100)", "--method", "parallel")
         self.signal(self.pids()[0], signal.SIGSTOP)
         self.assertNotEqual(self.finish(30), 0)
-        self.assertRegex(self.output(), r"rank 1 .*: timed out after 1 s at step \d+ waiting for rank 0 .*\(\w+, phase \d.*`timeout_s`")
+        self.assertRegex(
+            self.output(),
+            r"rank 1 .*: timed out after 1 s at step \d+ waiting for rank 0 .*\(\w+, phase \d.*`timeout_s`",
+        )
 
     def test_c_api_distinguishes_a_timeout_from_a_lost_peer(self):
-        for backend, status in (("mpi(timeout_s=1, heartbeat_timeout_s=100)", -3), ("mpi(heartbeat_timeout_s=1)", -4)):
+        for backend, status in (
+            ("mpi(timeout_s=1, heartbeat_timeout_s=100)", -3),
+            ("mpi(heartbeat_timeout_s=1)", -4),
+        ):
             with self.subTest(backend=backend):
                 self.start(launch((3, [os.environ["TACIT_STATUS_NODE"], backend])))
                 self.assertNotEqual(self.finish(30), 0)
-                self.assertEqual(set(re.findall(r"^status (-?\d+)", self.output(), re.MULTILINE)), {str(status)})
+                self.assertEqual(
+                    set(re.findall(r"^status (-?\d+)", self.output(), re.MULTILINE)), {str(status)}
+                )
 
     def test_survivors_report_status_after_kill(self):
         self.start_run(3, "mpi", "--method", "gossip-pga")

@@ -10,7 +10,12 @@ import pytest
 from tacit._ffi import _callbacks, _native
 
 INCLUDE = pathlib.Path(__file__).parents[2] / "include" / "tacit"
-HEADERS = re.sub(r"/\*.*?\*/", "", (INCLUDE / "tacit.h").read_text() + (INCLUDE / "device.h").read_text(), flags=re.DOTALL)
+HEADERS = re.sub(
+    r"/\*.*?\*/",
+    "",
+    (INCLUDE / "tacit.h").read_text() + (INCLUDE / "device.h").read_text(),
+    flags=re.DOTALL,
+)
 FUNCTIONS = dict(re.findall(r"\b(tacit_\w+)\((.*?)\);", HEADERS, re.DOTALL))
 
 
@@ -19,26 +24,47 @@ def body_of(name):
 
 
 def test_the_library_exports_exactly_the_declared_functions():
-    symbols = subprocess.check_output(["nm", "-D", "--defined-only", os.environ["TACIT_LIBRARY"]], text=True)
+    symbols = subprocess.check_output(
+        ["nm", "-D", "--defined-only", os.environ["TACIT_LIBRARY"]], text=True
+    )
     assert {line.split()[-1] for line in symbols.splitlines()} == set(FUNCTIONS)
 
 
 def test_python_declares_the_arguments_of_all_functions():
     for name, arguments in FUNCTIONS.items():
-        assert len(getattr(_native.library, name).argtypes or ()) == (arguments != "void") + arguments.count(","), name
+        assert len(getattr(_native.library, name).argtypes or ()) == (
+            arguments != "void"
+        ) + arguments.count(","), name
 
 
-@pytest.mark.parametrize("name, mirror", [
-    ("tacit_status", _native.Status), ("tacit_role", _native.Role), ("tacit_gradient_mode", _native.GradientMode),
-    ("tacit_step_flag", _native.StepFlag),
-    ("tacit_method_flag", _native.MethodFlag), ("tacit_pass_kind", _callbacks.PassKind)])
+@pytest.mark.parametrize(
+    "name, mirror",
+    [
+        ("tacit_status", _native.Status),
+        ("tacit_role", _native.Role),
+        ("tacit_gradient_mode", _native.GradientMode),
+        ("tacit_step_flag", _native.StepFlag),
+        ("tacit_method_flag", _native.MethodFlag),
+        ("tacit_pass_kind", _callbacks.PassKind),
+    ],
+)
 def test_enums_match(name, mirror):
-    for (constant, value), member in zip(re.findall(r"(\w+) = (-?\d+)", body_of(name)), mirror, strict=True):
+    for (constant, value), member in zip(
+        re.findall(r"(\w+) = (-?\d+)", body_of(name)), mirror, strict=True
+    ):
         assert constant.endswith(member.name) and int(value) == member
 
 
-@pytest.mark.parametrize("name, mirror", [
-    ("tacit_storage", _callbacks.Storage), ("tacit_network", _callbacks.Network)])
+@pytest.mark.parametrize(
+    "name, mirror", [("tacit_storage", _callbacks.Storage), ("tacit_network", _callbacks.Network)]
+)
 def test_callbacks_match(name, mirror):
-    declared = [(field, arguments.count(",") + 1) for field, arguments in re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))]
-    assert declared == [(field, len(kind._argtypes_)) for field, kind in mirror._fields_ if hasattr(kind, "_argtypes_")]
+    declared = [
+        (field, arguments.count(",") + 1)
+        for field, arguments in re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))
+    ]
+    assert declared == [
+        (field, len(kind._argtypes_))
+        for field, kind in mirror._fields_
+        if hasattr(kind, "_argtypes_")
+    ]

@@ -26,12 +26,28 @@ from training import Run, make_model, make_optimizer, recorded_warnings
 
 # Each class with its recipe and another value for each of its fields.
 METHODS = {
-    tacit.Auto: ("auto", {"sensitivity": 0.001, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"}),
+    tacit.Auto: (
+        "auto",
+        {"sensitivity": 0.001, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"},
+    ),
     tacit.Synchronous: ("parallel", {"compression": "int8"}),
     tacit.LocalSGD: ("local", {"period": 7, "warmup_steps": 9, "delay": 2, "compression": "int8"}),
-    tacit.DiLoCo: ("diloco", {"period": 50, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "int8"}),
-    tacit.StreamingDiLoCo: ("streaming-diloco", {"period": 40, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "bf16",
-                                                 "fragments": 2, "delay": 2, "merge": 0.25}),
+    tacit.DiLoCo: (
+        "diloco",
+        {"period": 50, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "int8"},
+    ),
+    tacit.StreamingDiLoCo: (
+        "streaming-diloco",
+        {
+            "period": 40,
+            "outer_lr": 0.5,
+            "outer_momentum": 0.5,
+            "compression": "bf16",
+            "fragments": 2,
+            "delay": 2,
+            "merge": 0.25,
+        },
+    ),
     tacit.SparseLoCo: ("sparseloco", {"period": 20, "k": 32, "error_decay": 0.5}),
     tacit.GossipPGA: ("gossip-pga", {"period": 7, "topology": "ring"}),
     tacit.GossipAGA: ("gossip-aga", {"initial_period": 3, "max_period": 4, "topology": "ring"}),
@@ -44,9 +60,26 @@ METHODS = {
 def simulate(method, directory):
     """Return the result of a deterministic run on a slow simulated network."""
     base, keys = _methods.resolve(method)
-    flags = [text for key, value in keys.items() for text in (f"--{key.replace('_', '-')}", str(value))]
-    done = subprocess.run([job.PROGRAM, "run", "--method", base, *flags, "--backend", "sim(nodes=4, gbit_per_s=0.002)", "--steps",
-                           "520", "--json"], cwd=directory, capture_output=True, text=True)
+    flags = [
+        text for key, value in keys.items() for text in (f"--{key.replace('_', '-')}", str(value))
+    ]
+    done = subprocess.run(
+        [
+            job.PROGRAM,
+            "run",
+            "--method",
+            base,
+            *flags,
+            "--backend",
+            "sim(nodes=4, gbit_per_s=0.002)",
+            "--steps",
+            "520",
+            "--json",
+        ],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+    )
     assert done.returncode == 0, done.stderr
     summary = json.loads(done.stdout)
     return summary["loss"], summary["mb_sent"]
@@ -66,25 +99,39 @@ def test_method_defaults_equal_the_recipe_and_each_field_takes_effect(method, tm
 
 def test_all_method_classes_are_tested():
     exported = [getattr(tacit, name) for name in tacit.__all__]
-    assert {c for c in exported if isinstance(c, type) and issubclass(c, tacit.Method)} == {tacit.Method, tacit.Recipe, *METHODS}
+    assert {c for c in exported if isinstance(c, type) and issubclass(c, tacit.Method)} == {
+        tacit.Method,
+        tacit.Recipe,
+        *METHODS,
+    }
 
 
 def test_recipe_has_all_keys():
-    table = subprocess.run([job.PROGRAM, "list", "keys"], check=True, capture_output=True, text=True).stdout
+    table = subprocess.run(
+        [job.PROGRAM, "list", "keys"], check=True, capture_output=True, text=True
+    ).stdout
     keys = set(re.findall(r"^([a-z_]+) ", table, re.MULTILINE)) - {"key"}
     assert keys == {field.name for field in dataclasses.fields(tacit.Recipe)} - {"base"}
 
 
 def test_recipe_overrides_its_base():
     method = tacit.Recipe(tacit.LocalSGD(period=3, delay=1), delay=0, seed=5)
-    assert _methods.resolve(method) == ("local", {"schedule": "every(3)", "global_codec": "dense", "delay": 0, "seed": 5})
+    assert _methods.resolve(method) == (
+        "local",
+        {"schedule": "every(3)", "global_codec": "dense", "delay": 0, "seed": 5},
+    )
 
 
 def test_misspelled_and_positional_arguments_raise():
     model = make_model()
-    for call in (lambda: tacit.LocalSGD(8), lambda: tacit.DiLoCo(perod=8), lambda: tacit.Session(min_rank=2),
-                 lambda: tacit.Session(tacit.LocalSGD), lambda: Run("local", step=5),
-                 lambda: tacit.torch.Site(model, make_optimizer(model), "local", 5)):
+    for call in (
+        lambda: tacit.LocalSGD(8),
+        lambda: tacit.DiLoCo(perod=8),
+        lambda: tacit.Session(min_rank=2),
+        lambda: tacit.Session(tacit.LocalSGD),
+        lambda: Run("local", step=5),
+        lambda: tacit.torch.Site(model, make_optimizer(model), "local", 5),
+    ):
         with pytest.raises(TypeError):
             call()
 
@@ -102,7 +149,9 @@ def connect_to_a_missing_rank():
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     os.environ.clear()
-    session = tacit.Session("local", backend=f"tcp(rank=0, nodes=2, master=localhost, port={port}, start_timeout_s=1)")
+    session = tacit.Session(
+        "local", backend=f"tcp(rank=0, nodes=2, master=localhost, port={port}, start_timeout_s=1)"
+    )
     session.bind(tacit.Role.PARAMETERS, [array.array("f", [1])])
     with pytest.raises(tacit.TimeoutError):
         session.start()
@@ -139,11 +188,20 @@ def test_dlpack_arrays_are_described_without_a_copy():
         def __init__(self, values):
             self.__dlpack__ = values.__dlpack__
 
-    for values, expected in ((numpy.zeros((4, 3, 2), "float32"), (4, 6, _native.FLOAT32)),
-                             (numpy.zeros(5, "float16"), (1, 5, _native.FLOAT16))):
+    for values, expected in (
+        (numpy.zeros((4, 3, 2), "float32"), (4, 6, _native.FLOAT32)),
+        (numpy.zeros(5, "float16"), (1, 5, _native.FLOAT16)),
+    ):
         tensor = _arrays.describe("x", Foreign(values))
-        assert (tensor.data, tensor.rows, tensor.columns, tensor.dtype) == (values.ctypes.data, *expected)
-    for unsupported in (numpy.zeros((4, 6))[:, ::2], Foreign(numpy.zeros((4, 6))[:, ::2]), numpy.zeros(3, "int32")):
+        assert (tensor.data, tensor.rows, tensor.columns, tensor.dtype) == (
+            values.ctypes.data,
+            *expected,
+        )
+    for unsupported in (
+        numpy.zeros((4, 6))[:, ::2],
+        Foreign(numpy.zeros((4, 6))[:, ::2]),
+        numpy.zeros(3, "int32"),
+    ):
         with pytest.raises(tacit.ConfigError):
             _arrays.describe("x", unsupported)
 
@@ -159,7 +217,9 @@ def test_a_session_can_follow_one_that_was_aborted():
 
 
 def run_script(script):
-    done = subprocess.run([sys.executable, "-B", "-c", script], capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        [sys.executable, "-B", "-c", script], capture_output=True, text=True, timeout=300
+    )
     assert done.returncode == 0, done.stderr
     return done.stderr
 
@@ -172,7 +232,9 @@ def test_profiler_traces_label_communication():
 
 
 def test_warnings_are_visible_without_logging_configuration():
-    assert re.match("tacit: .*in place", run_script("""
+    assert re.match(
+        "tacit: .*in place",
+        run_script("""
 import array, tacit
 session = tacit.Session("local")
 session.bind(tacit.Role.PARAMETERS, [array.array("f", [1])])
@@ -180,7 +242,8 @@ session.start()
 for _ in range(40):  # without an update
     session.begin_step(0.1)
     session.end_step()
-"""))
+"""),
+    )
 
 
 def test_importing_and_training_leave_pytorch_unpatched():
@@ -224,8 +287,11 @@ def test_end_writes_the_report_or_warns(tmp_path, monkeypatch, program_exists):
 def test_explicit_master_weights_are_validated():
     model = make_model().bfloat16()
     weight = model[0].weight
-    for mapping, message in (({weight: weight.detach().float() + 1}, "0.weight"), ({weight: torch.zeros(3)}, "0.weight"),
-                             ({weight.detach(): weight.detach().float()}, "trainable parameter")):
+    for mapping, message in (
+        ({weight: weight.detach().float() + 1}, "0.weight"),
+        ({weight: torch.zeros(3)}, "0.weight"),
+        ({weight.detach(): weight.detach().float()}, "trainable parameter"),
+    ):
         with pytest.raises(tacit.ConfigError, match=message):
             Run("local", model, master_weights=mapping)
     stale = {weight: weight.detach().float()}  # which this optimizer does not update
@@ -235,10 +301,17 @@ def test_explicit_master_weights_are_validated():
 
 
 def test_a_signal_cannot_skip_a_callback(monkeypatch):
-    model, writes = torch.nn.Conv2d(2, 2, 3).to(memory_format=torch.channels_last), []  # not contiguous, so it needs callbacks
+    # Not contiguous, so it needs callbacks.
+    model, writes = torch.nn.Conv2d(2, 2, 3).to(memory_format=torch.channels_last), []
     read, write = _binder.Storage.read, _binder.Storage.write
-    monkeypatch.setattr(_binder.Storage, "read", lambda *args: (armed and signal.raise_signal(signal.SIGINT), read(*args))[1])
-    monkeypatch.setattr(_binder.Storage, "write", lambda *args: writes.append(armed) or write(*args))
+    monkeypatch.setattr(
+        _binder.Storage,
+        "read",
+        lambda *args: (armed and signal.raise_signal(signal.SIGINT), read(*args))[1],
+    )
+    monkeypatch.setattr(
+        _binder.Storage, "write", lambda *args: writes.append(armed) or write(*args)
+    )
     armed = False
     site = Run("local", model).site
     armed = True

@@ -34,13 +34,21 @@ def trajectory(method, **settings):
 
 
 def test_auto_equals_synchronous_training_on_a_fast_network():
-    auto, synchronous = job.run_all([["auto_test.trajectory", {"method": "auto", "schedule": ALWAYS_FAST}],
-                                  ["auto_test.trajectory", {"method": "bf16"}]], ranks=2)
+    auto, synchronous = job.run_all(
+        [
+            ["auto_test.trajectory", {"method": "auto", "schedule": ALWAYS_FAST}],
+            ["auto_test.trajectory", {"method": "bf16"}],
+        ],
+        ranks=2,
+    )
     assert auto[0] == auto[1] == synchronous[0]
 
 
 def evaluate_alone():
-    """Train with sparse updates. Rank 1 alone enters shared_model() at step 10, and all ranks do at step 20."""
+    """Train with sparse updates.
+
+    Rank 1 alone enters shared_model() at step 10, and all ranks do at step 20.
+    """
     run = Run(tacit.Auto(max_mbit_per_s=0.5, max_period=3), optimizer="adam")
     for step in range(30):
         own = digest(run.train(1).model)
@@ -60,7 +68,10 @@ def test_auto_has_a_shared_model_that_one_rank_can_use_alone():
 def replay(directory):
     """Return the final models of a run and of its replay."""
     models = []
-    for method, output_dir in ((tacit.Auto(max_mbit_per_s=0.2), directory), (tacit.Auto(replay=f"{directory}/run.jsonl"), None)):
+    for method, output_dir in (
+        (tacit.Auto(max_mbit_per_s=0.2), directory),
+        (tacit.Auto(replay=f"{directory}/run.jsonl"), None),
+    ):
         run = Run(method, optimizer="adam", output_dir=output_dir)
         for step in range(60):
             time.sleep(0.002 if step < 20 else 0.03)
@@ -77,10 +88,14 @@ def test_auto_replays_its_decisions_bitwise(tmp_path):
 
 
 def scatter_constant_gradients(plans, directory, load_from):
-    """Return the weights, times their gradient's sign, after 30 steps whose updates the codec represents exactly."""
+    """Return the weights, times their gradient's sign, after 30 steps whose updates the codec
+    represents exactly.
+    """
     signs = torch.tensor([1.0, -1.0, -1.0]).repeat(1000)
     model = torch.nn.ParameterList([torch.zeros(3000)])
-    method = tacit.Recipe("auto", schedule=f'auto(replay="{plans}")', global_codec="sparse(error_decay=1)")
+    method = tacit.Recipe(
+        "auto", schedule=f'auto(replay="{plans}")', global_codec="sparse(error_decay=1)"
+    )
     site = make_site(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.5), method)
     for step in range(30):
         optimizer.zero_grad()
@@ -88,7 +103,8 @@ def scatter_constant_gradients(plans, directory, load_from):
         optimizer.step()
         if step == 4:
             site.session.save(f"{directory}/{rank()}")
-        if step == 14 and load_from:  # the blocking rounds since step 10 ensure that every rank has saved
+        # The blocking rounds since step 10 ensure that every rank has saved.
+        if step == 14 and load_from:
             site.session.load(f"{directory}/{rank() if load_from == 'own' else 0}")
     site.end()
     return (model[0] * signs).unique().tolist()
@@ -98,9 +114,18 @@ def scatter_constant_gradients(plans, directory, load_from):
 def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
     plans = tmp_path / "run.jsonl"
     plan = {"type": "period", "to": 2, "bits": TERNARY_BITS, "scatters": True}
-    plans.write_text("\n".join(json.dumps({**plan, "step": step, "overlaps": step != 10}) for step in (0, 10, 16)))
-    first, second, third = job.run("auto_test.scatter_constant_gradients", 3, plans=str(plans), directory=str(tmp_path),
-                                   load_from=load_from)
+    plans.write_text(
+        "\n".join(
+            json.dumps({**plan, "step": step, "overlaps": step != 10}) for step in (0, 10, 16)
+        )
+    )
+    first, second, third = job.run(
+        "auto_test.scatter_constant_gradients",
+        3,
+        plans=str(plans),
+        directory=str(tmp_path),
+        load_from=load_from,
+    )
     assert first == second == third
     if load_from != "first":  # another rank's state lacks this rank's updates
         assert first == [-20 if load_from else -30]
@@ -113,7 +138,12 @@ def scatter_targets():
 def scatter_quadratic(plans, steps):
     """Return this rank's model after SGD steps towards its own target."""
     model = torch.nn.ParameterList([torch.zeros(300)])
-    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), 0.05), "auto", schedule=f'auto(replay="{plans}")'):
+    with make_site(
+        model,
+        optimizer := torch.optim.SGD(model.parameters(), 0.05),
+        "auto",
+        schedule=f'auto(replay="{plans}")',
+    ):
         for _ in range(steps):
             model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
             optimizer.step()
@@ -122,7 +152,9 @@ def scatter_quadratic(plans, steps):
 
 def compress(residual):
     """Return the ternary message for each vector along the last axis, and subtract it in place."""
-    message = np.apply_along_axis(lambda vector: sparse_message(vector, density=1, bits=2)[1], -1, residual)
+    message = np.apply_along_axis(
+        lambda vector: sparse_message(vector, density=1, bits=2)[1], -1, residual
+    )
     residual -= message
     return message
 
@@ -144,15 +176,33 @@ def scatter_reference(steps):
 
 def test_reduce_scatter_follows_the_documented_rule(tmp_path):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 2, "bits": TERNARY_BITS, "scatters": True, "overlaps": True}))
+    plans.write_text(
+        json.dumps(
+            {
+                "type": "period",
+                "step": 0,
+                "to": 2,
+                "bits": TERNARY_BITS,
+                "scatters": True,
+                "overlaps": True,
+            }
+        )
+    )
     models = job.run("auto_test.scatter_quadratic", 3, plans=str(plans), steps=24)
     np.testing.assert_allclose(models, scatter_reference(24), atol=1e-5)
 
 
 def fine_tune_quadratic(plans, lr):
-    """Return this rank's model after each SGD step from a start that is long compared with the updates."""
+    """Return this rank's model after each SGD step from a start that is long compared with the
+    updates.
+    """
     model, models = torch.nn.ParameterList([torch.ones(300)]), []
-    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), lr), "auto", schedule=f'auto(replay="{plans}")'):
+    with make_site(
+        model,
+        optimizer := torch.optim.SGD(model.parameters(), lr),
+        "auto",
+        schedule=f'auto(replay="{plans}")',
+    ):
         for _ in range(120):
             model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
             optimizer.step()
@@ -163,7 +213,12 @@ def fine_tune_quadratic(plans, lr):
 def fine_tune_reference(lr):
     """Follow "The update rule" in docs/concepts/schedules.md, with a period of 3."""
     targets = scatter_targets()
-    x, x0, e, q = np.ones_like(targets), np.ones_like(targets), np.zeros_like(targets), np.zeros_like(targets)
+    x, x0, e, q = (
+        np.ones_like(targets),
+        np.ones_like(targets),
+        np.zeros_like(targets),
+        np.zeros_like(targets),
+    )
     shared, decay, models = np.ones_like(targets[0]), 0.99, []
     for step in range(120):
         x = x - lr * (x - targets)
@@ -173,7 +228,9 @@ def fine_tune_reference(lr):
             q = compress(e)
             x = x0 = shared + 2 / 3 * q + 0.15 * e
             if step == 0 or step // 3 % 16 == 15:
-                decay = 1 - 0.01 * np.minimum(1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared)))
+                decay = 1 - 0.01 * np.minimum(
+                    1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared))
+                )
         models.append(x)
     return np.stack(models, axis=1)
 
@@ -181,15 +238,22 @@ def fine_tune_reference(lr):
 @pytest.mark.parametrize("lr", [0.05, 1e-4])
 def test_the_residuals_decay_follows_the_documented_rule(tmp_path, lr):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 3, "bits": TERNARY_BITS, "overlaps": True}))
-    errors = np.abs(job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr) - fine_tune_reference(lr))
+    plans.write_text(
+        json.dumps({"type": "period", "step": 0, "to": 3, "bits": TERNARY_BITS, "overlaps": True})
+    )
+    errors = np.abs(
+        job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr)
+        - fine_tune_reference(lr)
+    )
     assert np.quantile(errors, 0.9) < 1e-5  # rounding can flip the sign of a residual near zero
 
 
 def save_or_resume(plans, file):
     """Save rank 0's state with a round in flight, or resume from it. Return the final model."""
     checkpoint = torch.load(file) if os.path.exists(file) else None
-    run = Run("auto", optimizer="adam", checkpoint=checkpoint, schedule=f'auto(replay="{plans}")').train(6)
+    run = Run(
+        "auto", optimizer="adam", checkpoint=checkpoint, schedule=f'auto(replay="{plans}")'
+    ).train(6)
     if rank() == 0 and not checkpoint:
         torch.save(run.checkpoint(), file)
     run.end()
@@ -199,20 +263,39 @@ def save_or_resume(plans, file):
 @pytest.mark.parametrize("before, after", [(2, 3), (3, 4), (3, 2)])
 def test_auto_resumes_with_another_number_of_ranks(tmp_path, before, after):
     plans = tmp_path / "run.jsonl"
-    plans.write_text(json.dumps({"type": "period", "step": 0, "to": 1, "bits": 1, "overlaps": True, "scatters": True}))
+    plans.write_text(
+        json.dumps(
+            {"type": "period", "step": 0, "to": 1, "bits": 1, "overlaps": True, "scatters": True}
+        )
+    )
     for ranks in (before, after):
-        assert len(set(job.run("auto_test.save_or_resume", ranks, plans=str(plans), file=str(tmp_path / "state.pt")))) == 1
+        assert (
+            len(
+                set(
+                    job.run(
+                        "auto_test.save_or_resume",
+                        ranks,
+                        plans=str(plans),
+                        file=str(tmp_path / "state.pt"),
+                    )
+                )
+            )
+            == 1
+        )
 
 
 def rejoin():
-    """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh optimizer."""
+    """Kill rank 1, and return the hashes of the ten steps after it has rejoined with a fresh
+    optimizer.
+    """
     run = Run("auto", optimizer="adam", schedule=ALWAYS_FAST)
     first, hashes = run.site.step, []
     with run.site as site:
         while len(hashes) < 10:
             if rank() == 1 and site.step == 20 and site.session.generation == 1:
                 os.kill(os.getpid(), signal.SIGKILL)
-            complete = site.session.generation >= 3 and site.step > first  # a joining rank starts one step behind
+            # A joining rank starts one step behind.
+            complete = site.session.generation >= 3 and site.step > first
             run.train(1)
             if complete:
                 hashes.append(digest(run.model))
@@ -221,12 +304,17 @@ def rejoin():
 
 
 def test_auto_keeps_replicas_identical_after_a_rank_rejoins():
-    first, second, third = job.run("auto_test.rejoin", 3, flags=("--min-ranks", "2", "--respawn", "1"))
+    first, second, third = job.run(
+        "auto_test.rejoin", 3, flags=("--min-ranks", "2", "--respawn", "1")
+    )
     assert first == second == third
 
 
 def pause_and_straggle():
-    """Pause rank 0 once and slow down rank 2 in every step. Return the warnings logged before end()."""
+    """Pause rank 0 once and slow down rank 2 in every step.
+
+    Return the warnings logged before end().
+    """
     with recorded_warnings() as messages:
         run = Run("parallel")
         for step in range(34):
@@ -246,7 +334,9 @@ def keep_steady_update(step_s, backend):
     torch.set_num_threads(1)
     torch.manual_seed(rank())
     model = torch.nn.Linear(256, 256, bias=False)
-    with make_site(model, optimizer := torch.optim.SGD(model.parameters(), 1e-5), "auto", backend=backend):
+    with make_site(
+        model, optimizer := torch.optim.SGD(model.parameters(), 1e-5), "auto", backend=backend
+    ):
         before = model.weight.detach().clone()
         for _ in range(600):
             time.sleep(step_s)
@@ -259,7 +349,9 @@ def keep_steady_update(step_s, backend):
 @pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
 @pytest.mark.parametrize("step_s", [0, 0.005])
 def test_a_steady_update_reaches_the_final_model(step_s, backend):
-    assert 0.9 < job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] < 1.05
+    assert (
+        0.9 < job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] < 1.05
+    )
 
 
 def follow_steady_adam_update(lr):
@@ -267,7 +359,13 @@ def follow_steady_adam_update(lr):
     torch.manual_seed(0)
     model = torch.nn.ParameterList([torch.ones(1 << 14)])
     optimizer = torch.optim.Adam(model.parameters(), lr)
-    with make_site(model, optimizer, "auto", schedule="every(1)", global_codec="sparse(density=0.02, error_decay=1)"):
+    with make_site(
+        model,
+        optimizer,
+        "auto",
+        schedule="every(1)",
+        global_codec="sparse(density=0.02, error_decay=1)",
+    ):
         for _ in range(200):
             model[0].grad = 1 + 0.01 * torch.randn(1 << 14)
             optimizer.step()
@@ -275,5 +373,7 @@ def follow_steady_adam_update(lr):
 
 
 def test_sparse_messages_anticipate_more_of_a_short_update():
-    (long, _), (short, _) = job.run_all([["auto_test.follow_steady_adam_update", {"lr": lr}] for lr in (2e-3, 1e-4)], 2)
+    (long, _), (short, _) = job.run_all(
+        [["auto_test.follow_steady_adam_update", {"lr": lr}] for lr in (2e-3, 1e-4)], 2
+    )
     assert long - short == pytest.approx(0.3 * (50 - 50**0.5), abs=2)

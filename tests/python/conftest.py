@@ -18,14 +18,18 @@ if "PYTHONPATH" not in os.environ:
 
 os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
 if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/usr/lib/"):
-    os.environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX")  # and its oneDNN computes wrong convolution gradients on some CPUs
+    # And its oneDNN computes wrong convolution gradients on some CPUs.
+    os.environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX")
 
-# A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise KeyboardInterrupt.
+# A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise
+# KeyboardInterrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_runtest_setup(item):
-    if item.get_closest_marker("fsdp") and not hasattr(importlib.import_module("torch").cpu.Stream, "record_event"):
+    if item.get_closest_marker("fsdp") and not hasattr(
+        importlib.import_module("torch").cpu.Stream, "record_event"
+    ):
         pytest.skip("this PyTorch cannot run fully_shard on the CPU")
 
 

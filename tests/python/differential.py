@@ -1,6 +1,8 @@
-"""The ranks' part of differential_test.py: one training script that runs with tacit and with a plain PyTorch reference.
+"""The ranks' part of differential_test.py: one training script that runs with tacit and with a
+plain PyTorch reference.
 
-`s` is always a `differential_test.Scenario`. Only the subclasses of `Side` differ between the two runs.
+`s` is always a `differential_test.Scenario`. Only the subclasses of `Side` differ between the two
+runs.
 """
 
 import contextlib
@@ -31,13 +33,16 @@ TIMEOUT_S = 60  # Per scenario.
 class Model(nn.Module):
     def __init__(self, s):
         super().__init__()
-        self.first = nn.Linear(8, WIDTH, bias=False)  # Before batch norm, a bias's gradient is only rounding noise.
+        # Before batch norm, a bias's gradient is only rounding noise.
+        self.first = nn.Linear(8, WIDTH, bias=False)
         self.norm = nn.BatchNorm1d(WIDTH) if s.batch_norm else nn.Identity()
         self.second, self.third, self.branch = (nn.Linear(WIDTH, WIDTH) for _ in range(3))
         self.head = nn.Linear(WIDTH, 4)
         if s.tied_weights:
             self.third.weight = self.second.weight
-        self.register_buffer("offset", 0.1 * torch.randn(WIDTH, WIDTH) if s.custom_buffers else None)
+        self.register_buffer(
+            "offset", 0.1 * torch.randn(WIDTH, WIDTH) if s.custom_buffers else None
+        )
         self.register_buffer("input_sum", torch.zeros(8) if s.custom_buffers else None)
         self.register_buffer("positive_inputs", torch.tensor(0) if s.custom_buffers else None)
 
@@ -52,7 +57,10 @@ class Model(nn.Module):
 
 
 class Side:
-    """What makes the script distributed. The script calls `start`, and then trains within `running()`."""
+    """What makes the script distributed.
+
+    The script calls `start`, and then trains within `running()`.
+    """
 
     ddp = None
 
@@ -68,24 +76,46 @@ class Side:
         """Return the context of a forward and backward pass; `active` if no step follows it."""
         if self.ddp and self.s.sync == "require_backward_grad_sync":
             self.ddp.require_backward_grad_sync = not active
-        return self.ddp.no_sync() if self.ddp and active and self.s.sync == "no_sync" else contextlib.nullcontext()
+        return (
+            self.ddp.no_sync()
+            if self.ddp and active and self.s.sync == "no_sync"
+            else contextlib.nullcontext()
+        )
 
     def step(self, optimizer, scaler):
         scaler.step(optimizer)
 
 
 class Tacit(Side):
-    """Each rank is a site, except that with `s.is_one_site`, `auto` must leave DDP's result as it is."""
+    """Each rank is a site, except that with `s.is_one_site`, `auto` must leave DDP's result as it
+    is.
+    """
 
     def start(self, model, optimizer, scaler, state):
         s = self.s
-        options = {"method": tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous(), "per": "process"}
+        options = {
+            "method": tacit.LocalSGD(period=s.period)
+            if s.method == "local"
+            else tacit.Synchronous(),
+            "per": "process",
+        }
         if not s.sites:  # After an early exit, the script has announced more steps than it takes.
-            options |= {"backend": "torch" if s.process_group else "tcp", "steps": s.steps + 6 if s.early_exit else None}
+            options |= {
+                "backend": "torch" if s.process_group else "tcp",
+                "steps": s.steps + 6 if s.early_exit else None,
+            }
         if s.ddp == "before":
             model = self.make_ddp(model)
-        self.site = tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), lockstep=True, scaler=scaler, state=state,
-                                     **{} if s.is_one_site else options)
+        self.site = tacit.torch.Site(
+            model,
+            optimizer,
+            batch_size=8,
+            port=free_port(),
+            lockstep=True,
+            scaler=scaler,
+            state=state,
+            **{} if s.is_one_site else options,
+        )
         return self.make_ddp(model) if s.ddp == "after" else model
 
     def running(self):
@@ -101,7 +131,8 @@ class Reference(Side):
 
     def start(self, model, optimizer, scaler, state):
         self.model, self.parameters = model, [p for p in model.parameters() if p.requires_grad]
-        self.steps, self.updates = state or (0, 0)  # `updates` counts the steps since the last average
+        # `updates` counts the steps since the last average.
+        self.steps, self.updates = state or (0, 0)
         for tensor in () if state else model.state_dict().values():
             dist.broadcast(tensor, 0)
         return self.make_ddp(model) if self.s.is_one_site else model
@@ -127,16 +158,27 @@ class Reference(Side):
         """Replace the tensors with their weighted mean, and return whether there is one."""
         total = torch.cat([*(tensor.flatten() for tensor in tensors), torch.ones(1)])
         dist.all_reduce(total.mul_(weight) if weight else total.zero_())
-        for tensor, part in zip(tensors, total[:-1].split([tensor.numel() for tensor in tensors])) if total[-1] else ():
+        for tensor, part in (
+            zip(tensors, total[:-1].split([tensor.numel() for tensor in tensors]))
+            if total[-1]
+            else ()
+        ):
             tensor.copy_(part.view_as(tensor) / total[-1])
         return bool(total[-1])
 
     def is_finite(self, optimizer):
-        return all(p.grad is None or p.grad.isfinite().all() for group in optimizer.param_groups for p in group["params"])
+        return all(
+            p.grad is None or p.grad.isfinite().all()
+            for group in optimizer.param_groups
+            for p in group["params"]
+        )
 
 
 class ReferenceParallel(Reference):
-    """Averages the finite gradients in the optimizer's step. Like DDP, it skips parameters that no rank has used."""
+    """Averages the finite gradients in the optimizer's step.
+
+    Like DDP, it skips parameters that no rank has used.
+    """
 
     def step(self, optimizer, scaler):
         if not self.s.clipping:
@@ -149,19 +191,23 @@ class ReferenceParallel(Reference):
         for p, gradient, is_used in zip(self.parameters, gradients, uses):
             p.grad = gradient if is_valid and is_used and p.requires_grad else None
         optimizer.step()
-        for p, gradient in () if weight else zip(self.parameters, own):  # an overflow leaves the script's gradients in place
+        # An overflow leaves the script's gradients in place.
+        for p, gradient in () if weight else zip(self.parameters, own):
             p.grad = gradient
 
     def finish(self):
         last = self.stop // self.s.accumulation
         for _ in range(self.steps, last):
-            self.average([*map(torch.zeros_like, self.parameters), torch.zeros(len(self.parameters))], 0)
+            self.average(
+                [*map(torch.zeros_like, self.parameters), torch.zeros(len(self.parameters))], 0
+            )
         self.average(self.parameters, self.steps == last)
 
 
 class ReferenceLocal(Reference):
     def step(self, optimizer, scaler):
-        self.updates += self.s.sites or self.is_finite(optimizer)  # Sites count a step that GradScaler has skipped.
+        # Sites count a step that GradScaler has skipped.
+        self.updates += self.s.sites or self.is_finite(optimizer)
         scaler.step(optimizer)
         self.after_step(max(self.updates, 1 / 8))  # The least weight is one sample.
 
@@ -178,13 +224,24 @@ class ReferenceLocal(Reference):
 
 
 def make_optimizer(s, model):
-    parameters = [p for name, p in model.named_parameters() if not (s.add_param_group is not None and name.startswith("head"))]
+    parameters = [
+        p
+        for name, p in model.named_parameters()
+        if not (s.add_param_group is not None and name.startswith("head"))
+    ]
     if s.parameter_groups:
-        parameters = [{"params": [p for p in parameters if p.dim() > 1]},
-                      {"params": [p for p in parameters if p.dim() == 1], "lr": 0.02, "weight_decay": 0}]
-    if s.optimizer == "adamw":  # The default eps would amplify the rounding errors of gradients near zero.
+        parameters = [
+            {"params": [p for p in parameters if p.dim() > 1]},
+            {"params": [p for p in parameters if p.dim() == 1], "lr": 0.02, "weight_decay": 0},
+        ]
+    # The default eps would amplify the rounding errors of gradients near zero.
+    if s.optimizer == "adamw":
         return torch.optim.AdamW(parameters, lr=0.005, eps=1e-2, weight_decay=0.1, fused=s.fused)
-    return torch.optim.SGD(parameters, lr=0.05, **({"momentum": 0.9, "weight_decay": 0.01} if s.optimizer == "momentum" else {}))
+    return torch.optim.SGD(
+        parameters,
+        lr=0.05,
+        **({"momentum": 0.9, "weight_decay": 0.01} if s.optimizer == "momentum" else {}),
+    )
 
 
 def make_scheduler(s, optimizer):
@@ -194,12 +251,16 @@ def make_scheduler(s, optimizer):
 
 
 def train(s, side, log, start=0, checkpoint=None):
-    """Run the training script on this rank's batches from `start` to `side.stop`. Return the model and a checkpoint."""
+    """Run the training script on this rank's batches from `start` to `side.stop`.
+
+    Return the model and a checkpoint.
+    """
     rank = dist.get_rank()
     torch.manual_seed(0)
     model = forward = Model(s)
     model.first.requires_grad_(not s.freeze_at_start)
-    model.second.bias.data += 0.01 * (rank + start)  # Ranks and resumed runs start from different models.
+    # Ranks and resumed runs start from different models.
+    model.second.bias.data += 0.01 * (rank + start)
     optimizer = make_optimizer(s, model)
     scheduler = make_scheduler(s, optimizer)
     scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=s.grad_scaler)
@@ -230,28 +291,47 @@ def train(s, side, log, start=0, checkpoint=None):
                 scheduler = add_head()
             if s.freeze_later:
                 model.third.requires_grad_(step not in range(*s.freeze_later))
-            x = torch.randn(8 + rank * bool(s.uneven_data), 8, generator=torch.Generator().manual_seed(1000 * rank + batch))
-            use_branch = {None: True, "everywhere": False, "on_some_ranks": rank == 1,
-                          "sometimes": (batch + rank) % 4 == 0}[s.unused_parameters]
+            x = torch.randn(
+                8 + rank * bool(s.uneven_data),
+                8,
+                generator=torch.Generator().manual_seed(1000 * rank + batch),
+            )
+            use_branch = {
+                None: True,
+                "everywhere": False,
+                "on_some_ranks": rank == 1,
+                "sometimes": (batch + rank) % 4 == 0,
+            }[s.unused_parameters]
             with side.accumulating(not last):
                 with torch.autocast("cpu", torch.bfloat16, enabled=s.autocast):
-                    loss = nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank) / s.accumulation
+                    loss = (
+                        nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank)
+                        / s.accumulation
+                    )
                 scaler.scale(loss * torch.inf if (rank, batch) in s.overflows else loss).backward()
             if not last:
                 continue
             if s.clipping:
                 scaler.unscale_(optimizer)
-                clip, limit = {"norm": (nn.utils.clip_grad_norm_, 0.5), "value": (nn.utils.clip_grad_value_, 0.01)}[s.clipping]
+                clip, limit = {
+                    "norm": (nn.utils.clip_grad_norm_, 0.5),
+                    "value": (nn.utils.clip_grad_value_, 0.01),
+                }[s.clipping]
                 clip([p for group in optimizer.param_groups for p in group["params"]], limit)
             side.step(optimizer, scaler)
             scaler.update()
             if scheduler:
                 scheduler.step()
             model.zero_grad(set_to_none=not s.keep_zero_gradients)
-            log.record(f"step {step}", {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())})
+            log.record(
+                f"step {step}",
+                {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())},
+            )
         file = io.BytesIO()
         if side.stop < max(s.batches):
-            side.save(lambda state: torch.save([state, *(part.state_dict() for part in parts())], file))
+            side.save(
+                lambda state: torch.save([state, *(part.state_dict() for part in parts())], file)
+            )
     return model, file.getvalue()
 
 
@@ -280,7 +360,9 @@ class Log:
         self.traffic = []  # Bytes per batch.
 
     def record(self, when, tensors):
-        self.tensors.update({f"{name} after {when}": tensor.detach().clone() for name, tensor in tensors.items()})
+        self.tensors.update(
+            {f"{name} after {when}": tensor.detach().clone() for name, tensor in tensors.items()}
+        )
 
     def metered(self, batches):
         """Yield the batches and count the bytes of each, so that setup and teardown are left out."""
@@ -290,8 +372,13 @@ class Log:
             yield batch
             now = tcp_counters()
             sent = {inode: count - before.get(inode, 0) for inode, count in now.items()}
-            self.traffic.append({"sent": sum(sent.values()), "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets),
-                                 "seconds": time.monotonic() - start})
+            self.traffic.append(
+                {
+                    "sent": sum(sent.values()),
+                    "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets),
+                    "seconds": time.monotonic() - start,
+                }
+            )
             before, start = now, time.monotonic()
 
 
@@ -302,7 +389,9 @@ def run(s, side, gloo_sockets):
             start = s.save_and_load * s.accumulation
             _, checkpoint = train(s, side(s, start), log)
         model, _ = train(s, side(s, max(s.batches)), log, start, checkpoint)
-    final = {name: tensor for name, tensor in model.state_dict().items() if name not in LOCAL_BUFFERS}
+    final = {
+        name: tensor for name, tensor in model.state_dict().items() if name not in LOCAL_BUFFERS
+    }
     log.record("the end", final)
     log.warnings = messages
     log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in final.items()}
@@ -312,26 +401,43 @@ def run(s, side, gloo_sockets):
 def compare(s, gloo_sockets):
     """Run both sides and return this rank's observations."""
     s.is_one_site = s.sites and s.method == "parallel"
-    reference = {"local": ReferenceLocal, "parallel": Reference if s.sites else ReferenceParallel}[s.method]
+    reference = {"local": ReferenceLocal, "parallel": Reference if s.sites else ReferenceParallel}[
+        s.method
+    ]
     expected = run(s, reference, gloo_sockets)
     actual = run(s, Tacit, gloo_sockets)
-    return {"errors": {name: float((actual.tensors[name] - tensor).abs().max()) for name, tensor in expected.tensors.items()},
-            "hashes": actual.hashes, "warnings": actual.warnings, "reference_warnings": expected.warnings,
-            "traffic": actual.traffic, "reference_traffic": expected.traffic}
+    return {
+        "errors": {
+            name: float((actual.tensors[name] - tensor).abs().max())
+            for name, tensor in expected.tensors.items()
+        },
+        "hashes": actual.hashes,
+        "warnings": actual.warnings,
+        "reference_warnings": expected.warnings,
+        "traffic": actual.traffic,
+        "reference_traffic": expected.traffic,
+    }
 
 
 def serve(address):
-    """Run the scenarios that arrive on a Unix socket until None arrives. An exception or a hang ends the job."""
+    """Run the scenarios that arrive on a Unix socket until None arrives.
+
+    An exception or a hang ends the job.
+    """
     torch.set_num_threads(1)
     # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
-    torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = 10_000
+    torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = (
+        10_000
+    )
     gc.freeze()  # Shortens garbage collections.
     with Client(address) as connection:
         dist.init_process_group("gloo")
         gloo_sockets = list(tcp_counters())
         while scenario := connection.recv():
             faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
-            connection.send((dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets)))
+            connection.send(
+                (dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets))
+            )
             faulthandler.cancel_dump_traceback_later()
             gc.collect()
             gc.freeze()

@@ -88,7 +88,10 @@ def error_message(case):
 
 
 def interrupted(backend):
-    """Press Ctrl-C on rank 0 while it waits for rank 1. Return the exception and the elapsed time."""
+    """Press Ctrl-C on rank 0 while it waits for rank 1.
+
+    Return the exception and the elapsed time.
+    """
     run, start = Run("parallel", backend=backend), time.monotonic()
     if rank() == 0:
         threading.Timer(0.5, signal.raise_signal, [signal.SIGINT]).start()
@@ -107,7 +110,9 @@ def annealed(methods, steps=70):
     for method in methods:
         run = Run(method, steps=steps)
         for step in range(steps):
-            run.optimizer.param_groups[0]["lr"] = step and 0.01 * (1 + math.cos(math.pi * (step % 11) / 10))
+            run.optimizer.param_groups[0]["lr"] = step and 0.01 * (
+                1 + math.cos(math.pi * (step % 11) / 10)
+            )
             run.train(1)
         results[method] = run.end()
     return results
@@ -129,9 +134,12 @@ def hook_with_zero_lr(method):
 
 
 def train_with_defaults(method, device, dtype, backend):
-    """Train, save and resume a float32 model on the CPU while new tensors get another device or type."""
+    """Train, save and resume a float32 model on the CPU while new tensors get another device or
+    type.
+    """
     model, (inputs, _), checkpoint = make_model(rank() + 1, norm=True), batch(0), None
-    model[0].weight.data = model[0].weight.data.t().contiguous().t()  # so that it is accessed through callbacks
+    # So that it is accessed through callbacks.
+    model[0].weight.data = model[0].weight.data.t().contiguous().t()
     torch.set_default_dtype(getattr(torch, dtype))
     with torch.device(device):
         for _ in range(2):
@@ -166,11 +174,14 @@ def resumed(directory):
     run = Run("parallel", output_dir=directory, log_every=5).train(10)
     checkpoint = run.checkpoint()
     run.train(8).end()
-    Run("parallel", output_dir=directory, log_every=5, checkpoint=checkpoint, steps=30).train(20).end()
+    Run("parallel", output_dir=directory, log_every=5, checkpoint=checkpoint, steps=30).train(
+        20
+    ).end()
 
 
 def count_loss_reads(steps=20):
     """Return how often each method reads the loss, and how many freed gradients are still alive."""
+
     class Loss(float):
         def __float__(self):
             read[method] += 1
@@ -199,7 +210,10 @@ def unequal(method):
     for step in range(10):
         x, y = batch(step, 0, 32)
         part = slice(8, 32) if rank() else slice(0, 8)
-        for model, optimizer, rows in ((replica, run.optimizer, part), (reference, plain, slice(None))):
+        for model, optimizer, rows in (
+            (replica, run.optimizer, part),
+            (reference, plain, slice(None)),
+        ):
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(x[rows]), y[rows]).backward()
             optimizer.step()
@@ -207,7 +221,10 @@ def unequal(method):
 
 
 def train_elastic(method, failure, steps=300, average_every=10):
-    """Let rank 1 be "killed" or "leave" at step 20. Return the first step, the model, the sizes and the warnings."""
+    """Let rank 1 be "killed" or "leave" at step 20.
+
+    Return the first step, the model, the sizes and the warnings.
+    """
     with recorded_warnings() as messages:
         run = Run(method, make_model(norm=True), steps=10_000, backend=None)
         site, session, first = run.site, run.site.session, run.site.step

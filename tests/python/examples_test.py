@@ -1,4 +1,6 @@
-"""Runs the examples under one launcher. site_frameworks_test.py runs those in examples/sites as independent sites."""
+"""Runs the examples under one launcher. site_frameworks_test.py runs those in examples/sites as
+independent sites.
+"""
 
 import concurrent.futures
 import itertools
@@ -20,8 +22,16 @@ TEXT = pathlib.Path(__file__).resolve()
 
 
 def run(command, cwd, **variables):
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HOME": str(cwd), "PYTHONDONTWRITEBYTECODE": "1", **variables}
-    done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=900)
+    environment = {
+        **os.environ,
+        "OMP_NUM_THREADS": "1",
+        "HF_HOME": str(cwd),
+        "PYTHONDONTWRITEBYTECODE": "1",
+        **variables,
+    }
+    done = subprocess.run(
+        command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=900
+    )
     assert done.returncode == 0, done.stderr[-3000:]
     return done
 
@@ -34,65 +44,123 @@ def launch(*command, cwd, **variables):
 
 def torchrun(*command, cwd, ranks=2, second_cwd=None, **variables):
     """Run a script on two hosts with `ranks` each, and return the standard output of the first."""
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", f"--nproc_per_node={ranks}",
-                "--master_addr=127.0.0.1", f"--master_port={free_port()}"]
+    launcher = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--nnodes=2",
+        f"--nproc_per_node={ranks}",
+        "--master_addr=127.0.0.1",
+        f"--master_port={free_port()}",
+    ]
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        hosts = [pool.submit(run, [*launcher, f"--node_rank={host}", *command], directory, **variables)
-                 for host, directory in enumerate((cwd, second_cwd or cwd))]
-    assert not any(host.exception() for host in hosts), "\n".join(str(host.exception()) for host in hosts)
+        hosts = [
+            pool.submit(run, [*launcher, f"--node_rank={host}", *command], directory, **variables)
+            for host, directory in enumerate((cwd, second_cwd or cwd))
+        ]
+    assert not any(host.exception() for host in hosts), "\n".join(
+        str(host.exception()) for host in hosts
+    )
     return hosts[0].result().stdout
 
 
 def train_and_resume(*command, lengths, samples, cwd):
-    """Run two sites with each of two length options, and return the outputs. The second run must resume at `samples`."""
+    """Run two sites with each of two length options, and return the outputs.
+
+    The second run must resume at `samples`.
+    """
     outputs = [launch(*command, length, cwd=cwd, TACIT_SITE_PER="process") for length in lengths]
     assert all("form 2 sites" in output for output in outputs)
-    assert [int(re.search(r"has started job \S+ at sample (\d+)", output)[1]) for output in outputs] == [0, samples]
+    assert [
+        int(re.search(r"has started job \S+ at sample (\d+)", output)[1]) for output in outputs
+    ] == [0, samples]
     return outputs
 
 
 @pytest.mark.full
 def test_the_classifier_reaches_its_documented_loss_on_two_sites(tmp_path):
-    command = [job.PROGRAM, "launch", "--sites=2", "--mbit=2", "--", sys.executable, EXAMPLES / "classifier.py", "{site}.pt"]
+    command = [
+        job.PROGRAM,
+        "launch",
+        "--sites=2",
+        "--mbit=2",
+        "--",
+        sys.executable,
+        EXAMPLES / "classifier.py",
+        "{site}.pt",
+    ]
     first, second = re.findall(r"test loss (\S+)", run(command, tmp_path).stdout)
     assert first == second and float(first) < 0.15
 
 
 def save_language_model(directory):
     from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
-    config = GPT2Config(vocab_size=384, n_positions=128, n_embd=32, n_layer=1, n_head=2, bos_token_id=1, eos_token_id=1)
+
+    config = GPT2Config(
+        vocab_size=384,
+        n_positions=128,
+        n_embd=32,
+        n_layer=1,
+        n_head=2,
+        bos_token_id=1,
+        eos_token_id=1,
+    )
     GPT2LMHeadModel(config).save_pretrained(directory)
     ByT5Tokenizer().save_pretrained(directory)
     return directory
 
 
 class TestExamples:
-    @pytest.mark.parametrize(("method", "backend"), [("auto", ""), pytest.param("gossip-aga", "", marks=pytest.mark.full),
-                                                     ("gossip-aga", "tcp")])
+    @pytest.mark.parametrize(
+        ("method", "backend"),
+        [
+            ("auto", ""),
+            pytest.param("gossip-aga", "", marks=pytest.mark.full),
+            ("gossip-aga", "tcp"),
+        ],
+    )
     def test_digits(self, tmp_path, method, backend):
         output = launch(EXAMPLES / "digits.py", method, cwd=tmp_path, TACIT_BACKEND=backend)
         assert re.search(r"2 sites, accuracy (9\d|100)\.\d%", output)
 
     @pytest.mark.full
     def test_ddp(self, tmp_path):
-        assert float(re.search(r"2 ranks, loss (\S+)", launch(EXAMPLES / "ddp.py", cwd=tmp_path))[1]) < 0.4
+        assert (
+            float(re.search(r"2 ranks, loss (\S+)", launch(EXAMPLES / "ddp.py", cwd=tmp_path))[1])
+            < 0.4
+        )
 
     @pytest.mark.full
     def test_lora(self, tmp_path):
-        before, after = re.search(r"loss ([\d.]+) -> ([\d.]+)", launch(EXAMPLES / "lora.py", cwd=tmp_path)).groups()
+        before, after = re.search(
+            r"loss ([\d.]+) -> ([\d.]+)", launch(EXAMPLES / "lora.py", cwd=tmp_path)
+        ).groups()
         assert float(after) < float(before)
 
     @pytest.mark.full
     def test_finetune(self, tmp_path):
         from transformers import AutoTokenizer
+
         model = save_language_model(tmp_path / "small")
-        command = [EXAMPLES / "finetune.py", TEXT, TEXT, "--model", model, "--lr=0.01", "--save-every=20"]
+        command = [
+            EXAMPLES / "finetune.py",
+            TEXT,
+            TEXT,
+            "--model",
+            model,
+            "--lr=0.01",
+            "--save-every=20",
+        ]
         (other := tmp_path / "other").mkdir()
         outputs = [torchrun(*command, "--steps=25", cwd=tmp_path, second_cwd=other, ranks=1)]
-        (tmp_path / "finetuned/checkpoint.pt").unlink()  # as if the first host had been killed before saving its own
-        saved_step = torch.load(other / "finetuned/checkpoint.pt")["site"]["samples"] // 8  # about 20; hosts are not in lockstep
+        # As if the first host had been killed before saving its own.
+        (tmp_path / "finetuned/checkpoint.pt").unlink()
+        # About 20; hosts are not in lockstep.
+        saved_step = torch.load(other / "finetuned/checkpoint.pt")["site"]["samples"] // 8
         outputs.append(torchrun(*command, "--steps=60", cwd=tmp_path, second_cwd=other, ranks=1))
-        first, second = (float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs)
+        first, second = (
+            float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
+        )
         step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
         assert saved_step > 0 and int(step) == saved_step + 1
         assert float(loss) < first + 0.5 and second < first < 4
@@ -103,49 +171,108 @@ class TestExamples:
     def test_imagenet(self, tmp_path, backend):
         from PIL import Image
         from transformers import AutoModelForImageClassification
+
         for split, label, number in itertools.product(("train", "val"), range(2), range(16)):
             (directory := tmp_path / split / str(label)).mkdir(parents=True, exist_ok=True)
-            Image.fromarray((torch.randint(128, (40, 48, 3)) + 128 * label).byte().numpy()).save(directory / f"{number}.jpg")
-        command = [EXAMPLES / "imagenet.py", ".", "--epochs=2", "--batch-size=4", "--image-size=32", "--loader-workers=0"]
-        first, second = torchrun(*command, cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu").splitlines()
+            Image.fromarray((torch.randint(128, (40, 48, 3)) + 128 * label).byte().numpy()).save(
+                directory / f"{number}.jpg"
+            )
+        command = [
+            EXAMPLES / "imagenet.py",
+            ".",
+            "--epochs=2",
+            "--batch-size=4",
+            "--image-size=32",
+            "--loader-workers=0",
+        ]
+        first, second = torchrun(
+            *command, cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu"
+        ).splitlines()
         assert first.startswith("epoch 1: loss") and second.startswith("epoch 2: loss")
         (tmp_path / "resnet50/model").rename(tmp_path / "uninterrupted")
-        (repeated,) = torchrun(*command, "--resume=1", cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu").splitlines()
+        (repeated,) = torchrun(
+            *command, "--resume=1", cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu"
+        ).splitlines()
         assert repeated.startswith("epoch 2: loss")
-        expected, resumed = (AutoModelForImageClassification.from_pretrained(tmp_path / name)
-                             for name in ("uninterrupted", "resnet50/model"))
-        assert resumed.num_parameters() == 25_557_032 - 998 * 2049  # with two classes instead of 1,000
+        expected, resumed = (
+            AutoModelForImageClassification.from_pretrained(tmp_path / name)
+            for name in ("uninterrupted", "resnet50/model")
+        )
+        # With two classes instead of 1,000.
+        assert resumed.num_parameters() == 25_557_032 - 998 * 2049
         if backend:  # resuming is then bitwise identical
             images = torch.randn(2, 3, 32, 32)
-            assert repeated == second and torch.equal(resumed(images).logits, expected(images).logits)
+            assert repeated == second and torch.equal(
+                resumed(images).logits, expected(images).logits
+            )
 
     @pytest.mark.full
     def test_bert(self, tmp_path):
         from transformers import AutoModelForMaskedLM, BertConfig, BertTokenizer
+
         words = sorted(set(re.findall(r"[a-z]+|\S", TEXT.read_text().lower())))
-        vocabulary = {word: index for index, word in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *words])}
+        vocabulary = {
+            word: index
+            for index, word in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *words])
+        }
         BertTokenizer(vocab=vocabulary).save_pretrained(tmp_path / "small")
-        BertConfig(vocab_size=len(vocabulary), hidden_size=32, num_hidden_layers=1, num_attention_heads=2,
-                   intermediate_size=64).save_pretrained(tmp_path / "small")
-        command = [EXAMPLES / "bert.py", TEXT, "--model=small", "--method=gossip-aga", "--steps=45", "--batch-size=8",
-                   "--length=32", "--lr=0.05", "--save-every=15"]
-        first, _, last = map(float, re.findall(r"training loss (\S+)", torchrun(*command, cwd=tmp_path)))
-        (resumed,) = map(float, re.findall(r"training loss (\S+)", torchrun(*command, "--resume=30", cwd=tmp_path)))
-        assert last < min(first, math.log(len(vocabulary)) - 1) and resumed == pytest.approx(last, abs=0.2)
+        BertConfig(
+            vocab_size=len(vocabulary),
+            hidden_size=32,
+            num_hidden_layers=1,
+            num_attention_heads=2,
+            intermediate_size=64,
+        ).save_pretrained(tmp_path / "small")
+        command = [
+            EXAMPLES / "bert.py",
+            TEXT,
+            "--model=small",
+            "--method=gossip-aga",
+            "--steps=45",
+            "--batch-size=8",
+            "--length=32",
+            "--lr=0.05",
+            "--save-every=15",
+        ]
+        first, _, last = map(
+            float, re.findall(r"training loss (\S+)", torchrun(*command, cwd=tmp_path))
+        )
+        (resumed,) = map(
+            float,
+            re.findall(r"training loss (\S+)", torchrun(*command, "--resume=30", cwd=tmp_path)),
+        )
+        assert last < min(first, math.log(len(vocabulary)) - 1) and resumed == pytest.approx(
+            last, abs=0.2
+        )
         AutoModelForMaskedLM.from_pretrained(tmp_path / "bert/model")
 
     @pytest.mark.full
     @pytest.mark.parametrize("script", ["with_accelerate.py", "with_lightning.py"])
     def test_classifier(self, tmp_path, script):
-        outputs = train_and_resume(EXAMPLES / "sites" / script, lengths=("--steps=200", "--steps=300"), samples=200 * 64,
-                                   cwd=tmp_path)
+        outputs = train_and_resume(
+            EXAMPLES / "sites" / script,
+            lengths=("--steps=200", "--steps=300"),
+            samples=200 * 64,
+            cwd=tmp_path,
+        )
         for steps, output in zip((200, 300), outputs):
             assert re.search(rf"step {steps}: accuracy (9\d|100)\.\d%", output)
 
     @pytest.mark.full
     def test_trainer(self, tmp_path):
         model = save_language_model(tmp_path / "small")
-        outputs = train_and_resume(EXAMPLES / "sites/with_trainer.py", TEXT, TEXT, "--model", model, "--lr=0.01",
-                                   lengths=("--sequences=160", "--sequences=480"), samples=160, cwd=tmp_path)
-        first, second = (float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs)
+        outputs = train_and_resume(
+            EXAMPLES / "sites/with_trainer.py",
+            TEXT,
+            TEXT,
+            "--model",
+            model,
+            "--lr=0.01",
+            lengths=("--sequences=160", "--sequences=480"),
+            samples=160,
+            cwd=tmp_path,
+        )
+        first, second = (
+            float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
+        )
         assert second < first

@@ -30,7 +30,9 @@ def train_inside_ddp(methods, first):
     default_group()
     results = {}
     for method in methods:
-        run = Run(method, DistributedDataParallel(make_model()) if first else make_model(), steps=STEPS)
+        run = Run(
+            method, DistributedDataParallel(make_model()) if first else make_model(), steps=STEPS
+        )
         run.train(STEPS, run.model if first else DistributedDataParallel(run.model))
         results[method] = [run.end(), train_with_tacit(method, seed=1)]
     return results
@@ -42,26 +44,38 @@ def compiled(method):
     results = [train_with_tacit(method, seed=1)]
     for outer in (lambda model: model, DistributedDataParallel):
         run = Run(method, steps=STEPS)
-        results.append(run.train(STEPS, outer(torch.compile(run.model, backend="eager", fullgraph=True))).end())
+        results.append(
+            run.train(STEPS, outer(torch.compile(run.model, backend="eager", fullgraph=True))).end()
+        )
     return results
 
 
 def resume_from_rank_0(methods, stop=11):
-    """Resume all ranks from rank 0's checkpoint. Return the loaded model, the final model and its loss."""
+    """Resume all ranks from rank 0's checkpoint.
+
+    Return the loaded model, the final model and its loss.
+    """
     results = {}
     for method in methods:
         run = Run(method, steps=STEPS).train(stop)
         dist.broadcast_object_list(saved := [run.checkpoint()], 0, default_group())
         run.end()
         run = Run(method, model := make_model(seed=7), checkpoint=saved[0], steps=STEPS)
-        results[method] = [values_of(model), run.train(STEPS - stop).end(), loss_of(model, 10_000, rank_of_data=0, size=640).item()]
+        results[method] = [
+            values_of(model),
+            run.train(STEPS - stop).end(),
+            loss_of(model, 10_000, rank_of_data=0, size=640).item(),
+        ]
     return results
 
 
 def train_sharded(methods, backend=None):
     """Return the models of two sites with two shards each, or the error."""
     default_group()
-    mesh, results = dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"], {}
+    mesh, results = (
+        dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"],
+        {},
+    )
     os.environ["RANK"] = str(dist.get_rank() // 2)  # selects the batches
     try:
         for method in methods:
@@ -84,7 +98,10 @@ def train_sharded(methods, backend=None):
 def overflow_in_one_shard(method, max_norm):
     """Evaluate first, which leaves the root's parameters gathered. Return the final model."""
     default_group()
-    mesh, model = dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"], make_model()
+    mesh, model = (
+        dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"],
+        make_model(),
+    )
     for part in (model[0], model):
         fully_shard(part, mesh=mesh)
     optimizer = make_optimizer(model)
@@ -110,7 +127,10 @@ def train_two_models():
     runs = [Run("gossip-pga", make_model(seed), steps=STEPS) for seed in (1, 2)]
     for run in runs * STEPS:
         run.train(1)
-    return [[run.end() for run in runs], [train_with_tacit("gossip-pga", seed=seed) for seed in (1, 2)]]
+    return [
+        [run.end() for run in runs],
+        [train_with_tacit("gossip-pga", seed=seed) for seed in (1, 2)],
+    ]
 
 
 def train_without_launcher():
@@ -128,7 +148,9 @@ def overflow(method, **settings):
     with run.site:
         for step in range(STEPS):
             run.optimizer.zero_grad()
-            scaler.scale(loss_of(run.model, step) * (torch.inf if rank() == 1 and step in (3, 20) else 1)).backward()
+            scaler.scale(
+                loss_of(run.model, step) * (torch.inf if rank() == 1 and step in (3, 20) else 1)
+            ).backward()
             scaler.step(run.optimizer)
             scaler.update()
         return values_of(run.model)
@@ -136,10 +158,17 @@ def overflow(method, **settings):
 
 def channels_last(method):
     """Return the models trained in channels_last and in contiguous format."""
+
     def train(layout):
         torch.manual_seed(1)
-        model = torch.nn.Sequential(torch.nn.Conv2d(2, 4, 3), torch.nn.Flatten(), torch.nn.Linear(16, 3)).to(memory_format=layout)
-        return Run(method, model).train(10, lambda x: model(x[:, :8].reshape(-1, 2, 2, 2).repeat(1, 1, 2, 2))).end()
+        model = torch.nn.Sequential(
+            torch.nn.Conv2d(2, 4, 3), torch.nn.Flatten(), torch.nn.Linear(16, 3)
+        ).to(memory_format=layout)
+        return (
+            Run(method, model)
+            .train(10, lambda x: model(x[:, :8].reshape(-1, 2, 2, 2).repeat(1, 1, 2, 2)))
+            .end()
+        )
 
     return train(torch.channels_last), train(torch.contiguous_format)
 
@@ -163,16 +192,28 @@ def sharded_indices():
 
 
 def resume_with_accelerate():
-    """Return the final models of a run with outer momentum, and of one that resumes from its checkpoint."""
+    """Return the final models of a run with outer momentum, and of one that resumes from its
+    checkpoint.
+    """
     from accelerate import Accelerator
 
     from tacit.integrations.accelerate import prepare_site
 
     def train(resume_from):
         accelerator, model = Accelerator(cpu=True), make_model()
-        model, optimizer, loader = accelerator.prepare(model, make_optimizer(model), torch.utils.data.DataLoader(range(8)))
-        with prepare_site(accelerator, model, optimizer, loader, method=tacit.DiLoCo(period=2), backend="tcp", steps=10,
-                          resume_from=resume_from) as site:
+        model, optimizer, loader = accelerator.prepare(
+            model, make_optimizer(model), torch.utils.data.DataLoader(range(8))
+        )
+        with prepare_site(
+            accelerator,
+            model,
+            optimizer,
+            loader,
+            method=tacit.DiLoCo(period=2),
+            backend="tcp",
+            steps=10,
+            resume_from=resume_from,
+        ) as site:
             while not site.finished:
                 optimizer.zero_grad()
                 loss_of(model, site.step).backward()
@@ -185,7 +226,10 @@ def resume_with_accelerate():
 
 
 def train_with_lightning(optimizers):
-    """Return the losses, those that reach the method, and the site's last step. One optimizer trains with GradScaler."""
+    """Return the losses, those that reach the method, and the site's last step.
+
+    One optimizer trains with GradScaler.
+    """
     import lightning
 
     from tacit.integrations.lightning import SiteCallback
@@ -207,8 +251,18 @@ def train_with_lightning(optimizers):
             return list(map(make_optimizer, self.layers[::2] if optimizers > 1 else [self]))
 
     losses, callback = [], SiteCallback(method="gossip-aga", backend="tcp")
-    plugins = [lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", 64))] * (optimizers == 1)
-    trainer = lightning.Trainer(accelerator="cpu", plugins=plugins, callbacks=[callback], max_steps=6 * optimizers, barebones=True)
-    with mock.patch.object(tacit.Session, "begin_step", autospec=True, side_effect=tacit.Session.begin_step) as begin_step:
+    plugins = [
+        lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", 64))
+    ] * (optimizers == 1)
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        plugins=plugins,
+        callbacks=[callback],
+        max_steps=6 * optimizers,
+        barebones=True,
+    )
+    with mock.patch.object(
+        tacit.Session, "begin_step", autospec=True, side_effect=tacit.Session.begin_step
+    ) as begin_step:
         trainer.fit(Module(), torch.utils.data.DataLoader(range(20)))
     return losses, [call.args[2] for call in begin_step.call_args_list], callback.site.step

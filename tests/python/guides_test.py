@@ -1,4 +1,6 @@
-"""Runs the code blocks of the PyTorch guide as they are written, apart from SUBSTITUTIONS and addresses."""
+"""Runs the code blocks of the PyTorch guide as they are written, apart from SUBSTITUTIONS and
+addresses.
+"""
 
 import contextlib
 import os
@@ -19,10 +21,16 @@ from sites import free_port, wait_until
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FENCE = re.compile(r"^ *(?:```|~~~)(\w*)[^\n]*\n(.*?)^ *(?:```|~~~)", re.DOTALL | re.MULTILINE)
 SUBSTITUTIONS = {
-    r"\bcuda\b": "cpu", r"\bhost(\d)\b": r"127.0.0.\1",
-    r"-n 4\b": "-n 2", r"--nproc_per_node [48]\b": "--nproc_per_node 1", r":8\b": ":2",
-    r"\b124e6\b": "1e4", r"tacit\.selftest$": r"\g<0> --parameters 1e4", r"valid\.txt$": r"\g<0> --steps 2",
-    r"^\.\.\.": "train()"}
+    r"\bcuda\b": "cpu",
+    r"\bhost(\d)\b": r"127.0.0.\1",
+    r"-n 4\b": "-n 2",
+    r"--nproc_per_node [48]\b": "--nproc_per_node 1",
+    r":8\b": ":2",
+    r"\b124e6\b": "1e4",
+    r"tacit\.selftest$": r"\g<0> --parameters 1e4",
+    r"valid\.txt$": r"\g<0> --steps 2",
+    r"^\.\.\.": "train()",
+}
 
 
 class Guide:
@@ -30,8 +38,11 @@ class Guide:
 
     def __init__(self, name):
         self.name, text = name, (ROOT / "docs/guides" / name).read_text()
-        self.blocks = {text.count("\n", 0, match.start()) + 1: textwrap.dedent(match[2])
-                       for match in FENCE.finditer(text) if match[1] != "text"}
+        self.blocks = {
+            text.count("\n", 0, match.start()) + 1: textwrap.dedent(match[2])
+            for match in FENCE.finditer(text)
+            if match[1] != "text"
+        }
         self.untested = dict(self.blocks)
 
     def select(self, phrase):
@@ -53,22 +64,39 @@ def substitute(code):
 
 
 def runs(**phrases):
-    """Run a test in the docs stage, once for each block that contains a phrase. The keyword names the test's argument."""
+    """Run a test in the docs stage, once for each block that contains a phrase.
+
+    The keyword names the test's argument.
+    """
+
     def decorate(test):
         for argument, phrase in phrases.items():
             test = pytest.mark.parametrize(argument, GUIDE.select(phrase))(test)
         return pytest.mark.docs(pytest.mark.full(test))
+
     return decorate
 
 
 @pytest.fixture(autouse=True)
 def environment(tmp_path, monkeypatch):
-    """Provide an empty home and working directory, the programs under test, and no network but the loopback interface."""
+    """Provide an empty home and working directory, the programs under test, and no network but the
+    loopback interface.
+    """
     job.fork_server()  # it outlives the test, so it must not inherit these settings
     path = [os.path.dirname(job.PROGRAM), os.path.dirname(sys.executable), os.environ["PATH"]]
-    for name, value in {"HOME": tmp_path, "PATH": os.pathsep.join(path), "OMP_NUM_THREADS": 1, "CUDA_VISIBLE_DEVICES": "",
-                        "PIP_NO_INDEX": 1, "HF_HUB_OFFLINE": 1, "GLOO_SOCKET_IFNAME": "lo", "TACIT_SOCKET_IFNAME": "lo",
-                        "TACIT_PORT": free_port(), "PET_LOCAL_ADDR": "127.0.0.1", "PET_MASTER_PORT": free_port()}.items():
+    for name, value in {
+        "HOME": tmp_path,
+        "PATH": os.pathsep.join(path),
+        "OMP_NUM_THREADS": 1,
+        "CUDA_VISIBLE_DEVICES": "",
+        "PIP_NO_INDEX": 1,
+        "HF_HUB_OFFLINE": 1,
+        "GLOO_SOCKET_IFNAME": "lo",
+        "TACIT_SOCKET_IFNAME": "lo",
+        "TACIT_PORT": free_port(),
+        "PET_LOCAL_ADDR": "127.0.0.1",
+        "PET_MASTER_PORT": free_port(),
+    }.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
     pathlib.Path("local-ssh").write_text('eval "$2"')
@@ -77,8 +105,13 @@ def environment(tmp_path, monkeypatch):
 
 @contextlib.contextmanager
 def background(commands, **options):
-    """Yield a shell that stops at the first failed command. Terminate it and its children on exit."""
-    with subprocess.Popen(["bash", "-euo", "pipefail", "-c", commands], start_new_session=True, text=True, **options) as process:
+    """Yield a shell that stops at the first failed command.
+
+    Terminate it and its children on exit.
+    """
+    with subprocess.Popen(
+        ["bash", "-euo", "pipefail", "-c", commands], start_new_session=True, text=True, **options
+    ) as process:
         try:
             yield process
         finally:
@@ -99,7 +132,10 @@ def assert_has_converged(path):
 
 
 def assert_trains(*lines, ranks=2):
-    """Run Python code with the names of `guides.execute`. All ranks must end with the same, trained model."""
+    """Run Python code with the names of `guides.execute`.
+
+    All ranks must end with the same, trained model.
+    """
     (initial, final), *others = job.run("guides.execute", ranks, code="\n".join(lines))
     assert final != initial and all(other == [initial, final] for other in others)
 
@@ -118,9 +154,14 @@ class TestPyTorchGuide:
 
     @runs(script="import tacit.torch")
     def test_first_script_as_two_sites_on_one_host(self, script):
-        pathlib.Path("train.py").write_text(script.replace("steps=", "min_sites=2, timeout_s=60, steps="))
+        pathlib.Path("train.py").write_text(
+            script.replace("steps=", "min_sites=2, timeout_s=60, steps=")
+        )
         with background("python3 train.py") as first:
-            shell(f"mkdir b; cd b; TACIT_JOIN=localhost:$TACIT_PORT TACIT_SITE=b TACIT_PORT={free_port()} python3 ../train.py")
+            shell(
+                "mkdir b; cd b; TACIT_JOIN=localhost:$TACIT_PORT TACIT_SITE=b "
+                f"TACIT_PORT={free_port()} python3 ../train.py"
+            )
             assert first.wait(100) == 0
         assert_has_converged("model.pt")
         assert torch.load("model.pt")["weight"].equal(torch.load("b/model.pt")["weight"])
@@ -131,9 +172,14 @@ class TestPyTorchGuide:
 
     @runs(code="site.agree(")
     def test_agreement(self, code):
-        assert_trains("site = tacit.torch.Site(model, optimizer, batch_size=8)", "train()",
-                      "ema, evaluate = torch.optim.swa_utils.AveragedModel(model), lambda _: 1 + site.rank", code,
-                      "assert loss == 1", "site.end()")
+        assert_trains(
+            "site = tacit.torch.Site(model, optimizer, batch_size=8)",
+            "train()",
+            "ema, evaluate = torch.optim.swa_utils.AveragedModel(model), lambda _: 1 + site.rank",
+            code,
+            "assert loss == 1",
+            "site.end()",
+        )
 
     @runs(code="tacit.DiLoCo(")
     def test_method(self, code):
@@ -143,19 +189,39 @@ class TestPyTorchGuide:
     @runs(save="torch.save(checkpoint", resume="torch.load(")
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
-        assert_trains("site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)", "train()", save, "site.end()",
-                      resume, "assert site.samples == checkpoint['site']['samples'] > 0", "train()", "site.end()")
+        assert_trains(
+            "site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)",
+            "train()",
+            save,
+            "site.end()",
+            resume,
+            "assert site.samples == checkpoint['site']['samples'] > 0",
+            "train()",
+            "site.end()",
+        )
 
     @runs(save="torch.save(checkpoint")
     def test_saving_after_leaving_the_job(self, save):
-        job.run("guides.execute", ranks=1, code="\n".join([
-            "site = tacit.torch.Site(model, optimizer, batch_size=8)", "expected = model[0].weight.detach().clone()",
-            "site.close()", "model[0].weight.data.zero_()", save,
-            "assert torch.load('checkpoint.pt')['model']['0.weight'].equal(expected)"]))
+        job.run(
+            "guides.execute",
+            ranks=1,
+            code="\n".join(
+                [
+                    "site = tacit.torch.Site(model, optimizer, batch_size=8)",
+                    "expected = model[0].weight.detach().clone()",
+                    "site.close()",
+                    "model[0].weight.data.zero_()",
+                    save,
+                    "assert torch.load('checkpoint.pt')['model']['0.weight'].equal(expected)",
+                ]
+            ),
+        )
 
     @runs(code="register_comm_hook(")
     def test_ddp_hook(self, code):
-        assert_trains("dist.init_process_group('gloo')", "model = DistributedDataParallel(model)", code)
+        assert_trains(
+            "dist.init_process_group('gloo')", "model = DistributedDataParallel(model)", code
+        )
 
     @runs(commands="tacit.selftest")
     def test_self_test(self, commands):
@@ -164,9 +230,19 @@ class TestPyTorchGuide:
     @runs(commands="finetune.py")
     def test_fine_tuning(self, commands):
         from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
-        config = GPT2Config(vocab_size=384, n_positions=128, n_embd=8, n_layer=1, n_head=1, bos_token_id=1, eos_token_id=1)
+
+        config = GPT2Config(
+            vocab_size=384,
+            n_positions=128,
+            n_embd=8,
+            n_layer=1,
+            n_head=1,
+            bos_token_id=1,
+            eos_token_id=1,
+        )
         for part in (GPT2LMHeadModel(config), ByT5Tokenizer()):
-            part.save_pretrained("distilbert/distilgpt2")  # a directory takes precedence over the Hub
+            # A directory takes precedence over the Hub.
+            part.save_pretrained("distilbert/distilgpt2")
         for name in ("train.txt", "valid.txt"):
             shutil.copy(__file__, name)
         os.symlink(ROOT / "examples", "examples")
@@ -179,15 +255,20 @@ class TestPyTorchGuide:
     @runs(command="tacit.run")
     def test_unmodified_trainer(self, command):
         from safetensors.torch import load_file
-        pathlib.Path("sft.py").write_text(textwrap.dedent("""
+
+        pathlib.Path("sft.py").write_text(
+            textwrap.dedent("""
             import os, torch, transformers as hf
             arguments, = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses()
             torch.manual_seed(os.getpid())
             model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1))
             hf.Trainer(model, arguments, train_dataset=[{"input_ids": x, "labels": x} for x in torch.randint(16, (80, 4))]).train()
-            """))
+            """)
+        )
         shell(command)
-        first, second = (load_file(f"run-{site}/checkpoint-30/model.safetensors") for site in (0, 1))
+        first, second = (
+            load_file(f"run-{site}/checkpoint-30/model.safetensors") for site in (0, 1)
+        )
         assert all(first[name].equal(second[name]) for name in first)
 
     @runs(secret="openssl", launch="TACIT_JOIN=", status="tacit status")
@@ -196,16 +277,33 @@ class TestPyTorchGuide:
         os.symlink(job.HERE / "guides.py", "train.py")
         commands = launch.replace("\\\n", "").splitlines()
         ports = [free_port() for _ in commands]
-        status, *commands = (text.replace("first.example.org", f"127.0.0.1:{ports[0]}") for text in (status, *commands))
+        status, *commands = (
+            text.replace("first.example.org", f"127.0.0.1:{ports[0]}")
+            for text in (status, *commands)
+        )
         exports = shell(f"{secret}export -p")
         with contextlib.ExitStack() as stack:
-            sites = [stack.enter_context(background(
-                         f"{exports}export SITES={len(ports)} TACIT_SITE=site{port} TACIT_PORT={port}\n{command}"))
-                     for port, command in zip(ports, commands)]
-            wait_until(lambda: len(list(tmp_path.glob("*.training"))) == len(sites) or any(site.poll() for site in sites), 200)
+            sites = [
+                stack.enter_context(
+                    background(
+                        f"{exports}export SITES={len(ports)} TACIT_SITE=site{port} "
+                        f"TACIT_PORT={port}\n{command}"
+                    )
+                )
+                for port, command in zip(ports, commands)
+            ]
+            wait_until(
+                lambda: (
+                    len(list(tmp_path.glob("*.training"))) == len(sites)
+                    or any(site.poll() for site in sites)
+                ),
+                200,
+            )
             assert not any(site.poll() for site in sites)
             wait_until(lambda: f"{len(sites)} site" in shell(exports + status), 30)
-            assert subprocess.run(status, shell=True).returncode != 0, "the job does not use the secret"
+            assert subprocess.run(status, shell=True).returncode != 0, (
+                "the job does not use the secret"
+            )
             pathlib.Path("stop").touch()
             assert not any(site.wait(100) for site in sites)
         assert len({path.read_text() for path in tmp_path.glob("*.model")}) == 1

@@ -1,7 +1,8 @@
 """Runs functions from this directory on the ranks of a job, and returns their results.
 
-Importing PyTorch would dominate the run time. A fork server therefore imports it once, and each process that `tacit launch`
-starts is a proxy that has the server fork a worker with the proxy's environment, stdout and stderr.
+Importing PyTorch would dominate the run time. A fork server therefore imports it once, and each
+process that `tacit launch` starts is a proxy that has the server fork a worker with the proxy's
+environment, stdout and stderr.
 """
 
 import atexit
@@ -24,22 +25,48 @@ PROGRAM = os.environ.get("TACIT_PROGRAM", "tacit")
 
 
 def run(function, ranks=4, timeout=200, flags=(), **kwargs):
-    """Call `function`, given as MODULE.NAME, on each rank. Return its results, which must be JSON, by rank."""
+    """Call `function`, given as MODULE.NAME, on each rank.
+
+    Return its results, which must be JSON, by rank.
+    """
     return run_all([[function, kwargs]], ranks, timeout, flags)[0]
 
 
 def run_all(calls, ranks=4, timeout=200, flags=()):
-    """Make several [function, kwargs] calls in the same job. `flags` are passed to `tacit launch`."""
+    """Make several [function, kwargs] calls in the same job.
+
+    `flags` are passed to `tacit launch`.
+    """
     with tempfile.TemporaryDirectory() as directory:
-        command = [sys.executable, "-S", "-B", __file__, fork_server(), json.dumps(calls), directory]
+        command = [
+            sys.executable,
+            "-S",
+            "-B",
+            __file__,
+            fork_server(),
+            json.dumps(calls),
+            directory,
+        ]
         try:
-            done = subprocess.run([PROGRAM, "launch", "-n", str(ranks), *flags, "--", *command], capture_output=True, text=True,
-                                  timeout=timeout, cwd=directory)
+            done = subprocess.run(
+                [PROGRAM, "launch", "-n", str(ranks), *flags, "--", *command],
+                capture_output=True,
+                text=True,
+                timeout=timeout,
+                cwd=directory,
+            )
         except subprocess.TimeoutExpired as error:
             raise TimeoutError((error.stderr or b"")[-3000:].decode(errors="replace")) from None
         if done.returncode:
             raise RuntimeError(done.stderr[-3000:])
-        return list(zip(*(json.loads(pathlib.Path(directory, f"{rank}.json").read_text()) for rank in range(ranks))))
+        return list(
+            zip(
+                *(
+                    json.loads(pathlib.Path(directory, f"{rank}.json").read_text())
+                    for rank in range(ranks)
+                )
+            )
+        )
 
 
 @functools.cache
@@ -50,7 +77,9 @@ def fork_server():
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        process = subprocess.Popen([sys.executable, "-B", __file__, str(listener.fileno())], pass_fds=[listener.fileno()])
+        process = subprocess.Popen(
+            [sys.executable, "-B", __file__, str(listener.fileno())], pass_fds=[listener.fileno()]
+        )
     atexit.register(lambda: (process.kill(), process.wait(), directory.cleanup()))
     return path
 
@@ -59,8 +88,13 @@ def serve(listener):
     import torch
 
     torch.optim.SGD([torch.zeros(1)], lr=0.1)  # the first optimizer triggers more imports
-    for module in ("tacit.torch", "safetensors.torch", "torch.distributed.checkpoint.state_dict", "torch.distributed.fsdp",
-                   "pytest"):
+    for module in (
+        "tacit.torch",
+        "safetensors.torch",
+        "torch.distributed.checkpoint.state_dict",
+        "torch.distributed.fsdp",
+        "pytest",
+    ):
         importlib.import_module(module)
     gc.freeze()  # shortens the ranks' garbage collections
 
@@ -84,17 +118,23 @@ def run_worker(connection):
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(directory)
-    # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then spins on.
+    # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then
+    # spins on.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     fcntl.fcntl(connection, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(connection, fcntl.F_SETFL, os.O_ASYNC)  # SIGIO terminates this process when the proxy exits
+    # SIGIO terminates this process when the proxy exits.
+    fcntl.fcntl(connection, fcntl.F_SETFL, os.O_ASYNC)
     try:
         result = []
         for function, kwargs in calls:
             module, name = function.split(".")
             result.append(getattr(importlib.import_module(module), name)(**kwargs))
-        pathlib.Path(directory, os.environ.get("RANK", "0") + ".json").write_text(json.dumps(result))
-        while len(list(pathlib.Path(directory).glob("*.json"))) < int(os.environ.get("WORLD_SIZE", "1")):
+        pathlib.Path(directory, os.environ.get("RANK", "0") + ".json").write_text(
+            json.dumps(result)
+        )
+        while len(list(pathlib.Path(directory).glob("*.json"))) < int(
+            os.environ.get("WORLD_SIZE", "1")
+        ):
             time.sleep(0.01)  # other ranks may still be communicating
         connection.send(b"0")
     except BaseException:
@@ -110,7 +150,7 @@ def run_proxy(path, calls, directory):
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(path)
         request = json.dumps([dict(os.environ), json.loads(calls), directory]).encode() + b"\n"
-        connection.sendall(request[socket.send_fds(connection, [request], [1, 2]):])
+        connection.sendall(request[socket.send_fds(connection, [request], [1, 2]) :])
         return int(connection.recv(1) or os.kill(os.getpid(), signal.SIGKILL))
 
 

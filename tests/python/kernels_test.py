@@ -1,4 +1,7 @@
-"""The kernels for devices agree with the C++ codec. Triton's run in its interpreter, which needs a process of their own."""
+"""The kernels for devices agree with the C++ codec.
+
+Triton's run in its interpreter, which needs a process of their own.
+"""
 
 import collections
 import ctypes
@@ -29,8 +32,15 @@ from tacit.torch._sites._state import Offer
 
 torch.set_num_threads(1)  # the tests share the cores
 CPU = torch.device("cpu")
-SIZES = {Format(1, 7): (1, 300), Format(1, 3): (64,), Format(1): (71,), Format(2): (127,), Format(7): (5, 2001),
-         Format(64): (5000,), Format(1023): (66_000,)}
+SIZES = {
+    Format(1, 7): (1, 300),
+    Format(1, 3): (64,),
+    Format(1): (71,),
+    Format(2): (127,),
+    Format(7): (5, 2001),
+    Format(64): (5000,),
+    Format(1023): (66_000,),
+}
 
 
 def inputs(size):
@@ -38,10 +48,18 @@ def inputs(size):
         return torch.tensor(values)[torch.randint(len(values), (size,))]
 
     normal = torch.randn(size)
-    return {"normal": normal, "bfloat16": normal.bfloat16().float(), "ties": sample(1.0, -1, 2, -2, 0), "zeros": sample(0.0, -0.0),
-            "mostly zero": normal.where(normal > 2, -0.0), "tiny": 1e-33 * normal, "subnormal": 1e-40 * normal,
-            "wide range": (20 * normal).exp(), "largest": sample(3.4e38, -3.3e38),
-            "non-finite": normal.where(normal < 2.3, sample(torch.inf, -torch.inf, torch.nan))}
+    return {
+        "normal": normal,
+        "bfloat16": normal.bfloat16().float(),
+        "ties": sample(1.0, -1, 2, -2, 0),
+        "zeros": sample(0.0, -0.0),
+        "mostly zero": normal.where(normal > 2, -0.0),
+        "tiny": 1e-33 * normal,
+        "subnormal": 1e-40 * normal,
+        "wide range": (20 * normal).exp(),
+        "largest": sample(3.4e38, -3.3e38),
+        "non-finite": normal.where(normal < 2.3, sample(torch.inf, -torch.inf, torch.nan)),
+    }
 
 
 def bits_of(values):
@@ -49,13 +67,15 @@ def bits_of(values):
 
 
 def run_codec(kernels, layout, values):
-    """Return a message, its compression error, and sums of it and of random bytes in ranges that cut blocks."""
+    """Return a message, its compression error, and sums of it and of random bytes in ranges that
+    cut blocks.
+    """
     random, span = torch.Generator().manual_seed(0), range(10, 10 + len(values))
     noise = torch.randint(256, (layout.bytes(len(span)),), generator=random, dtype=torch.uint8)
     term, error = Term(span, 0.3, layout, noise.clone()), values.clone()
     kernels.encode(term, error)
     results = [term.data.tolist(), bits_of(error)]
-    windows = range(span.stop + 9), span[len(span) // 3:][:500]
+    windows = range(span.stop + 9), span[len(span) // 3 :][:500]
     for one, window in itertools.product((term, Term(span, -0.7, layout, noise)), windows):
         total = torch.randn(len(window), generator=random).clamp(max=-0.0)
         kernels.add(one, window, total)
@@ -66,11 +86,27 @@ def run_codec(kernels, layout, values):
 def run_pass(kernels):
     """Return the vectors and results of a pass in two pieces, which meet within a weighted row."""
     random, span, layout = torch.Generator().manual_seed(0), range(12_000), Format(7)
-    vectors, moments, results = torch.randn(4, len(span), generator=random), torch.rand(2, 100, generator=random), torch.zeros(4)
+    vectors, moments, results = (
+        torch.randn(4, len(span), generator=random),
+        torch.rand(2, 100, generator=random),
+        torch.zeros(4),
+    )
     moments[0, 3], moments[1, 5] = torch.nan, 0
-    own, earlier = (Term(span, weight, layout, torch.empty(layout.bytes(len(span)), dtype=torch.uint8)) for weight in (2, -0.3))
+    own, earlier = (
+        Term(span, weight, layout, torch.empty(layout.bytes(len(span)), dtype=torch.uint8))
+        for weight in (2, -0.3)
+    )
     HostKernels().encode(earlier, vectors[3])
-    update = Update([own], [earlier], 1.7, 0.9, 0.15, 0.8, [Matrix(0, range(50, 10_050), 0.25, *moments)], [440, 441, 11_000])
+    update = Update(
+        [own],
+        [earlier],
+        1.7,
+        0.9,
+        0.15,
+        0.8,
+        [Matrix(0, range(50, 10_050), 0.25, *moments)],
+        [440, 441, 11_000],
+    )
     send, cut = kernels.sender(update, [earlier], 0.1, results), layout.block_size
     send(Piece(span[:cut], *vectors[:, :cut]))
     send(Piece(span[cut:], *vectors[:3, cut:]))
@@ -83,7 +119,11 @@ def compare_with_host(expected_name):
     assert kernels.name == expected_name
     for layout, sizes in SIZES.items():
         for name, values in (case for size in sizes for case in inputs(size).items()):
-            assert run_codec(kernels, layout, values) == run_codec(host, layout, values), (layout, name, len(values))
+            assert run_codec(kernels, layout, values) == run_codec(host, layout, values), (
+                layout,
+                name,
+                len(values),
+            )
     torch.testing.assert_close(run_pass(kernels), run_pass(host), rtol=1e-5, atol=1e-5)
     with selftest.process_group(CPU):
         assert selftest.matches_host("sparse(density=0.1)", 3001, CPU)
@@ -97,8 +137,13 @@ def choose_among_broken_kernels():
 
 
 def interpret(call):
-    done = subprocess.run([sys.executable, "-B", "-c", f"import kernels_test; kernels_test.{call}"], cwd=os.path.dirname(__file__),
-                          env=os.environ | {"TRITON_INTERPRET": "1"}, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-B", "-c", f"import kernels_test; kernels_test.{call}"],
+        cwd=os.path.dirname(__file__),
+        env=os.environ | {"TRITON_INTERPRET": "1"},
+        capture_output=True,
+        text=True,
+    )
     assert done.returncode == 0, done.stderr
     return done.stderr
 
@@ -119,7 +164,9 @@ def test_triton_is_not_used_if_it_fails_or_computes_other_results():
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("target", [("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx942", 64)], ids=str)
+@pytest.mark.parametrize(
+    "target", [("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx942", 64)], ids=str
+)
 def test_triton_kernels_compile_without_fused_multiply_add(target, tmp_path, monkeypatch):
     import triton
     from triton.backends.compiler import GPUTarget
@@ -131,7 +178,10 @@ def test_triton_kernels_compile_without_fused_multiply_add(target, tmp_path, mon
     with mock.patch.object(triton.JITFunction, "run", autospec=True) as launch:
         run_codec(_triton.TritonKernels(), Format(7), torch.ones(100))
         run_pass(_triton.TritonKernels())
-    signatures = {(kernel, tuple(map(mangle_type, arguments))): options for (kernel, *arguments), options in launch.call_args_list}
+    signatures = {
+        (kernel, tuple(map(mangle_type, arguments))): options
+        for (kernel, *arguments), options in launch.call_args_list
+    }
     assert len(signatures) == 4
     for (kernel, types), options in signatures.items():
         source = triton.compiler.ASTSource(kernel, dict(zip(kernel.arg_names, types, strict=True)))
@@ -141,7 +191,9 @@ def test_triton_kernels_compile_without_fused_multiply_add(target, tmp_path, mon
 
 
 class CountingDevice(TorchDispatchMode):
-    """Counts the operations on meta tensors that a GPU would launch, and the transfers for which its host would wait."""
+    """Counts the operations on meta tensors that a GPU would launch, and the transfers for which
+    its host would wait.
+    """
 
     def __init__(self):
         super().__init__()
@@ -150,7 +202,9 @@ class CountingDevice(TorchDispatchMode):
     def __torch_dispatch__(self, function, _, args=(), kwargs=None):
         aten, kwargs = torch.ops.aten, kwargs or {}
         downloads = function is aten.copy_.default and args[1].is_meta and not args[0].is_meta
-        if downloads or (function is aten._to_copy.default and args[0].is_meta and kwargs.get("device") == CPU):
+        if downloads or (
+            function is aten._to_copy.default and args[0].is_meta and kwargs.get("device") == CPU
+        ):
             self.counts["downloads"] += len(_staging._split(args[0]))
             return args[0] if downloads else torch.zeros_like(args[0], device=CPU)
         result = function(*args, **kwargs)  # fails if the host reads a value
@@ -158,7 +212,9 @@ class CountingDevice(TorchDispatchMode):
             assert len(_staging._split(args[1])) < _staging._IN_FLIGHT  # or else it waits
             self.counts["uploads"] += 1
         elif not function.is_view and "empty" not in str(function):
-            self.counts["launches"] += any(getattr(leaf, "is_meta", False) for leaf in tree_leaves(result))
+            self.counts["launches"] += any(
+                getattr(leaf, "is_meta", False) for leaf in tree_leaves(result)
+            )
         return result
 
 
@@ -171,26 +227,59 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
 
     from tacit.torch._device import _triton
 
-    with torch.device("meta"), mock.patch("tacit.torch._sites._sharded.kernels_for", return_value=_triton.TritonKernels()):
+    with (
+        torch.device("meta"),
+        mock.patch("tacit.torch._sites._sharded.kernels_for", return_value=_triton.TritonKernels()),
+    ):
         module = GPT2LMHeadModel(GPT2Config()).to(dtype)
         optimizer = torch.optim.AdamW(module.parameters())
-        optimizer.state.update({p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()})
-        model = SiteModel(Replica(module, [optimizer], None), Ranks(), MethodFlag.LOOKAHEAD, 0, None)
+        optimizer.state.update(
+            {p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()}
+        )
+        model = SiteModel(
+            Replica(module, [optimizer], None), Ranks(), MethodFlag.LOOKAHEAD, 0, None
+        )
     size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)
-    terms = (SparseTerm * 4)(*[SparseTerm(0, size, layout.group_size, layout.levels, 1, message.data_ptr())] * 4)
+    terms = (SparseTerm * 4)(
+        *[SparseTerm(0, size, layout.group_size, layout.levels, 1, message.data_ptr())] * 4
+    )
     indices = (ctypes.c_size_t * 256)(*(i // 64 * size // 4 + i for i in range(256)))
     moments, parameters = torch.ones(2, 50257), list(module.parameters())
-    matrices = (Rows * 2)(*(Rows(k, sum(map(torch.numel, parameters[:k])), *parameters[k].shape, 0.25, moments[0].data_ptr(),
-                                 moments[1].data_ptr()) for k in (0, len(parameters) - 4)))
+    matrices = (Rows * 2)(
+        *(
+            Rows(
+                k,
+                sum(map(torch.numel, parameters[:k])),
+                *parameters[k].shape,
+                0.25,
+                moments[0].data_ptr(),
+                moments[1].data_ptr(),
+            )
+            for k in (0, len(parameters) - 4)
+        )
+    )
     for _ in range(2):  # the second round also removes the first one's lookahead
-        model.state.next_send = Pass(own=terms, own_count=1, mean=terms, mean_count=4, sample_indices=indices, sample_count=256,
-                                     samples=samples.data_ptr(), matrices=matrices, matrix_count=2)
+        model.state.next_send = Pass(
+            own=terms,
+            own_count=1,
+            mean=terms,
+            mean_count=4,
+            sample_indices=indices,
+            sample_count=256,
+            samples=samples.data_ptr(),
+            matrices=matrices,
+            matrix_count=2,
+        )
         with CountingDevice() as device, mock.patch.object(_triton, "_launch") as launch:
             model.exchange(Offer(gives=True))
     print(device.counts, launch.call_count)
-    assert size > 124e6 and 0 < launch.call_count < device.counts["launches"] <= 500 - launch.call_count
-    assert device.counts["downloads"] == 3  # the moments, the message, and the results at the end of the pass
+    assert (
+        size > 124e6
+        and 0 < launch.call_count < device.counts["launches"] <= 500 - launch.call_count
+    )
+    # The moments, the message, and the results at the end of the pass.
+    assert device.counts["downloads"] == 3
 
 
 def test_the_stopwatch_reports_the_time_of_a_gpu_without_waiting_for_it(monkeypatch):

@@ -7,14 +7,20 @@ from training import batch, make_model, make_site, rank, values_of
 
 
 class MasterSGD(torch.optim.Optimizer):
-    """Updates float32 copies of the parameters, kept in its "groups", "state" or "attributes", or as one "flat" tensor."""
+    """Updates float32 copies of the parameters, kept in its "groups", "state" or "attributes", or
+    as one "flat" tensor.
+    """
 
     def __init__(self, model, location):
         parameters = list(model.parameters())
         self.copies = [torch.nn.Parameter(p.detach().float().clone()) for p in parameters]
         if location == "flat":
-            self.copies = [torch.nn.Parameter(torch.cat([p.detach().flatten() for p in self.copies]))]
-        super().__init__(self.copies if location in ("groups", "flat") else parameters, {"lr": 0.05})
+            self.copies = [
+                torch.nn.Parameter(torch.cat([p.detach().flatten() for p in self.copies]))
+            ]
+        super().__init__(
+            self.copies if location in ("groups", "flat") else parameters, {"lr": 0.05}
+        )
         self.parameters, self.location = parameters, location
         if location == "state":
             del self.copies
@@ -31,16 +37,24 @@ class MasterSGD(torch.optim.Optimizer):
             master.sub_(lr * state["moment"])
             p.copy_(master)
             p.grad = None
-            state["mean"] = (state.get("mean", master) + master) / 2  # initially looks like a master weight
+            # Initially looks like a master weight.
+            state["mean"] = (state.get("mean", master) + master) / 2
 
 
 def train(location, method="local", explicit=False):
-    """Return the bfloat16 model after each step. All ranks use the same batch in the step after an average."""
+    """Return the bfloat16 model after each step.
+
+    All ranks use the same batch in the step after an average.
+    """
     model = make_model(seed=rank() + 1).bfloat16()
     try:
         optimizer = MasterSGD(model, location)
-        site = make_site(model, optimizer, tacit.LocalSGD(period=4) if method == "local" else method,
-                         master_weights=dict(zip(model.parameters(), optimizer.copies)) if explicit else None)
+        site = make_site(
+            model,
+            optimizer,
+            tacit.LocalSGD(period=4) if method == "local" else method,
+            master_weights=dict(zip(model.parameters(), optimizer.copies)) if explicit else None,
+        )
     except tacit.Error as error:
         return str(error)
     history = []

@@ -1,4 +1,7 @@
-"""The methods of the four papers in plain PyTorch, written from their equations. This file does not use tacit."""
+"""The methods of the four papers in plain PyTorch, written from their equations.
+
+This file does not use tacit.
+"""
 
 import copy
 import math
@@ -9,8 +12,12 @@ from torch.nn.utils import parameters_to_vector
 
 def sgd(model, **options):
     """Return an optimizer that applies no weight decay to biases and batch-norm scales."""
-    matrices, vectors = ([p for p in model.parameters() if (p.dim() > 1) == is_matrix] for is_matrix in (True, False))
-    return torch.optim.SGD([{"params": matrices}, {"params": vectors, "weight_decay": 0}], **options)
+    matrices, vectors = (
+        [p for p in model.parameters() if (p.dim() > 1) == is_matrix] for is_matrix in (True, False)
+    )
+    return torch.optim.SGD(
+        [{"params": matrices}, {"params": vectors, "weight_decay": 0}], **options
+    )
 
 
 def set_lr(optimizer, lr):
@@ -31,7 +38,10 @@ class Workers:
         self.averaged_at = []  # the numbers of steps after which `average` was called
 
     def step(self, step, exchange=lambda gradients: gradients):
-        """Update all replicas, and return their mean loss. `exchange` maps the matrix of their gradients."""
+        """Update all replicas, and return their mean loss.
+
+        `exchange` maps the matrix of their gradients.
+        """
         losses = []
         for worker, model in enumerate(self.models):
             inputs, labels = self.batch(worker, step)
@@ -49,23 +59,38 @@ class Workers:
     @property
     def x(self):
         """The parameters, with one row per worker."""
-        return torch.stack([parameters_to_vector(model.parameters()) for model in self.models]).detach()
+        return torch.stack(
+            [parameters_to_vector(model.parameters()) for model in self.models]
+        ).detach()
 
     def average(self, step):
-        assign([model.parameters() for model in self.models], self.x.mean(0).expand(len(self.models), -1))
+        assign(
+            [model.parameters() for model in self.models],
+            self.x.mean(0).expand(len(self.models), -1),
+        )
         self.averaged_at.append(step + 1)
 
     def gossip(self, step):
         """Average with one neighbor on the exponential graph."""
         distance = 2 ** (step % math.ceil(math.log2(len(self.models))))
-        assign([model.parameters() for model in self.models], (self.x + self.x.roll(distance, 0)) / 2)
+        assign(
+            [model.parameters() for model in self.models], (self.x + self.x.roll(distance, 0)) / 2
+        )
 
     def averaged_model(self):
-        """Return the mean model for evaluation. Its batch-norm statistics are those of all workers' data together."""
+        """Return the mean model for evaluation.
+
+        Its batch-norm statistics are those of all workers' data together.
+        """
         states = [model.state_dict() for model in self.models]
-        mean = {name: torch.stack([state[name].float() for state in states]).mean(0) for name in states[0]}
+        mean = {
+            name: torch.stack([state[name].float() for state in states]).mean(0)
+            for name in states[0]
+        }
         for name in (name for name in mean if name.endswith("running_mean")):
-            mean[name.replace("_mean", "_var")] += torch.stack([state[name] for state in states]).var(0, correction=0)
+            mean[name.replace("_mean", "_var")] += torch.stack(
+                [state[name] for state in states]
+            ).var(0, correction=0)
         model = copy.deepcopy(self.models[0])
         model.load_state_dict(mean)
         return model.eval()
@@ -107,7 +132,10 @@ def gossip_aga(workers, steps, initial_period, warmup):
 
 
 def lupa_sgd(workers, steps, initial_period):
-    """Haddadpour et al. 2019, with the adaptive period. The objective is estimated by the mean loss of a period."""
+    """Haddadpour et al. 2019, with the adaptive period.
+
+    The objective is estimated by the mean loss of a period.
+    """
     period, losses, initial_loss = initial_period, [], None
     for step in range(steps):
         losses.append(workers.step(step))
@@ -119,7 +147,10 @@ def lupa_sgd(workers, steps, initial_period):
 
 
 def adpsgd(workers, steps, initial_period, sampling_steps):
-    """Jiang and Agrawal 2020. The period keeps the variance between workers proportional to the learning rate."""
+    """Jiang and Agrawal 2020.
+
+    The period keeps the variance between workers proportional to the learning rate.
+    """
     period, count, samples = initial_period, 0, []
     for step in range(steps):
         workers.step(step)
@@ -138,7 +169,11 @@ def adpsgd(workers, steps, initial_period, sampling_steps):
 
 
 def a2sgd(workers, steps):
-    """Bhattacharya et al. 2020. Each worker replaces the means of its nonnegative and negative gradients with global ones."""
+    """Bhattacharya et al. 2020.
+
+    Each worker replaces the means of its nonnegative and negative gradients with global ones.
+    """
+
     def exchange(gradients):
         result = gradients.clone()
         for members in (gradients >= 0, gradients < 0):

@@ -1,4 +1,6 @@
-"""Checks that the paper reproductions page follows from the stored results, and that those cover the experiment files."""
+"""Checks that the paper reproductions page follows from the stored results, and that those cover
+the experiment files.
+"""
 
 import pathlib
 import sys
@@ -15,14 +17,21 @@ def test_the_page_is_up_to_date():
     assert page.PAGE.read_text() == page.render(), "run scripts/bench papers --report"
 
 
-@pytest.mark.parametrize("name", [name for name, (arguments, _) in experiments.EXPERIMENTS.items() if arguments])
+@pytest.mark.parametrize(
+    "name", [name for name, (arguments, _) in experiments.EXPERIMENTS.items() if arguments]
+)
 def test_stored_results_have_every_row_and_seed(name):
-    definition, results = tomllib.loads((experiments.ROOT / f"experiments/{name}.toml").read_text()), page.read(name)
+    definition, results = (
+        tomllib.loads((experiments.ROOT / f"experiments/{name}.toml").read_text()),
+        page.read(name),
+    )
     for part in definition.get("part", [{}]):
         settings = definition | part
         rows = results[settings.get("name", settings["title"])]["rows"]
         assert list(rows) == [row["name"] for row in settings["row"]]
-        assert all(len(row["seeds"]) >= (1 if name.endswith("screening") else 3) for row in rows.values())
+        assert all(
+            len(row["seeds"]) >= (1 if name.endswith("screening") else 3) for row in rows.values()
+        )
 
 
 def test_significance_uses_paired_differences():

@@ -1,4 +1,6 @@
-"""Compares the PyTorch site and the simulator with papers.py, on ResNet-20 with momentum and weight decay."""
+"""Compares the PyTorch site and the simulator with papers.py, on ResNet-20 with momentum and weight
+decay.
+"""
 
 import functools
 import itertools
@@ -22,16 +24,27 @@ from networks import Resnet20
 
 WORKERS, BATCH_SIZE, STEPS, IMAGES, SIZE, CLASSES, WIDTH = 4, 16, 32, 256, 8, 4, 4
 LR, MILESTONE, TOLERANCE = 0.01, 16, 1e-4
-# In about half of the runs, rounding flips a ReLU and errors grow from 1e-6 to 1e-2. A wrong method would affect all seeds.
+# In about half of the runs, rounding flips a ReLU and errors grow from 1e-6 to 1e-2. A wrong method
+# would affect all seeds.
 SEEDS = range(16)
 SGD = {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}
 METHODS = {
     "parallel": (papers.parallel_sgd, {}),
     "gossip-pga": (functools.partial(papers.gossip_pga, period=6), {}),
-    "gossip-aga": (functools.partial(papers.gossip_aga, initial_period=4, warmup=8), {"schedule": "aga(warmup=8, loss=batch)"}),
-    "lupa": (functools.partial(papers.lupa_sgd, initial_period=4), {"schedule": "lupa(initial_period=4)"}),
-    "adpsgd": (lambda workers, steps: papers.adpsgd(workers, steps, initial_period=2, sampling_steps=steps // 4),
-               {"schedule": "variance(initial_period=2, first_epoch=0)"}),
+    "gossip-aga": (
+        functools.partial(papers.gossip_aga, initial_period=4, warmup=8),
+        {"schedule": "aga(warmup=8, loss=batch)"},
+    ),
+    "lupa": (
+        functools.partial(papers.lupa_sgd, initial_period=4),
+        {"schedule": "lupa(initial_period=4)"},
+    ),
+    "adpsgd": (
+        lambda workers, steps: papers.adpsgd(
+            workers, steps, initial_period=2, sampling_steps=steps // 4
+        ),
+        {"schedule": "variance(initial_period=2, first_epoch=0)"},
+    ),
     "a2sgd": (papers.a2sgd, {"schedule": "never"}),
 }
 
@@ -51,7 +64,9 @@ def dataset():
     """Return noisy 8-bit images of one pattern per class, and their labels."""
     generator, labels = np.random.default_rng(0), np.arange(IMAGES) % CLASSES
     patterns = generator.normal(128, 40, (CLASSES, 1, SIZE, SIZE))
-    return generator.normal(patterns[labels], 30).clip(0, 255).astype(np.uint8), labels.astype(np.uint8)
+    return generator.normal(patterns[labels], 30).clip(0, 255).astype(np.uint8), labels.astype(
+        np.uint8
+    )
 
 
 def shuffled(key, count, position):
@@ -69,9 +84,15 @@ def batch(worker, step):
     """Return the batch that the built-in task gives a worker."""
     (images, labels), shard_size, indices = dataset(), IMAGES // WORKERS, []
     for position in range(step * BATCH_SIZE, (step + 1) * BATCH_SIZE):
-        in_shard = shuffled(Key(0).at("batch").at(worker).at(position // shard_size), shard_size, position % shard_size)
+        in_shard = shuffled(
+            Key(0).at("batch").at(worker).at(position // shard_size),
+            shard_size,
+            position % shard_size,
+        )
         indices.append(shuffled(Key(0).at("partition"), IMAGES, worker * shard_size + in_shard))
-    normalized = (images[indices].astype(np.float32) - np.float32(images.mean())) * np.float32(1 / images.std())
+    normalized = (images[indices].astype(np.float32) - np.float32(images.mean())) * np.float32(
+        1 / images.std()
+    )
     return torch.from_numpy(normalized), torch.from_numpy(labels[indices]).long()
 
 
@@ -83,12 +104,20 @@ def reference(method, seed=0):
 
 
 def relative_error(state, method, seed=0):
-    """Return the largest error of the parameters or the statistics, relative to the distance that they have moved."""
-    errors, expected, initial = [], reference(method, seed).averaged_model().state_dict(), initial_model(seed).state_dict()
+    """Return the largest error of the parameters or the statistics, relative to the distance that
+    they have moved.
+    """
+    errors, expected, initial = (
+        [],
+        reference(method, seed).averaged_model().state_dict(),
+        initial_model(seed).state_dict(),
+    )
     for suffixes in (("weight", "bias"), "running_mean", "running_var"):
         names = [name for name in expected if name.endswith(suffixes)]
-        actual, wanted, start = (torch.cat([torch.as_tensor(tensors[name]).flatten() for name in names])
-                                 for tensors in (state, expected, initial))
+        actual, wanted, start = (
+            torch.cat([torch.as_tensor(tensors[name]).flatten() for name in names])
+            for tensors in (state, expected, initial)
+        )
         errors.append(float((actual - wanted).norm() / (wanted - start).norm()))
     return max(errors)
 
@@ -116,14 +145,30 @@ def train_with_simulator(method, seed, directory):
     for split in ("train", "test"):
         for name, array in zip(("images", "labels"), dataset()):
             np.save(directory / f"{split}-{name}.npy", array)
-    safetensors.torch.save_file(dict(initial_model(seed).named_parameters()), directory / "initial.safetensors")
+    safetensors.torch.save_file(
+        dict(initial_model(seed).named_parameters()), directory / "initial.safetensors"
+    )
     data = f'arrays(path=".", height={SIZE}, width={SIZE}, classes={CLASSES})'
     options = ", ".join(f"{name}={json.dumps(value)}" for name, value in SGD.items())
-    done = subprocess.run([
-        job.PROGRAM, "run", f"--method={method}", *(f"--{key}={value}" for key, value in METHODS[method][1].items()),
-        f"--task=resnet20(width={WIDTH}, batch={BATCH_SIZE}, data={data})",
-        f"--inner=sgd(lr={LR}, {options}, schedule=step(milestones=[{MILESTONE}]))", f"--nodes={WORKERS}", f"--steps={STEPS}",
-        "--init=initial.safetensors", "--eval-every=0", "--out=run", "--force"], cwd=directory, capture_output=True, text=True)
+    done = subprocess.run(
+        [
+            job.PROGRAM,
+            "run",
+            f"--method={method}",
+            *(f"--{key}={value}" for key, value in METHODS[method][1].items()),
+            f"--task=resnet20(width={WIDTH}, batch={BATCH_SIZE}, data={data})",
+            f"--inner=sgd(lr={LR}, {options}, schedule=step(milestones=[{MILESTONE}]))",
+            f"--nodes={WORKERS}",
+            f"--steps={STEPS}",
+            "--init=initial.safetensors",
+            "--eval-every=0",
+            "--out=run",
+            "--force",
+        ],
+        cwd=directory,
+        capture_output=True,
+        text=True,
+    )
     if "requires libtorch" in done.stderr:
         pytest.skip("this build has no LibTorch tasks")
     assert done.returncode == 0, done.stderr
@@ -133,7 +178,9 @@ def train_with_simulator(method, seed, directory):
 @pytest.mark.full
 def test_the_tolerance_separates_the_methods_and_their_periods_adapt():
     for first, second in itertools.combinations(METHODS, 2):
-        assert relative_error(reference(first).averaged_model().state_dict(), second) > 10 * TOLERANCE
+        assert (
+            relative_error(reference(first).averaged_model().state_dict(), second) > 10 * TOLERANCE
+        )
     for method in ("gossip-aga", "lupa", "adpsgd"):
         assert len(set(np.diff(reference(method).averaged_at))) > 1, method
 
@@ -141,17 +188,26 @@ def test_the_tolerance_separates_the_methods_and_their_periods_adapt():
 @pytest.mark.full
 @pytest.mark.parametrize("method", METHODS)
 def test_the_site_matches_plain_pytorch(method):
-    models = (job.run("papers_test.train_with_site", WORKERS, method=method, seed=seed)[0] for seed in SEEDS)
-    assert any(relative_error(model, method, seed) < TOLERANCE for seed, model in zip(SEEDS, models))
+    models = (
+        job.run("papers_test.train_with_site", WORKERS, method=method, seed=seed)[0]
+        for seed in SEEDS
+    )
+    assert any(
+        relative_error(model, method, seed) < TOLERANCE for seed, model in zip(SEEDS, models)
+    )
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", METHODS)
 def test_the_simulator_matches_plain_pytorch(method, tmp_path):
-    assert any(relative_error(train_with_simulator(method, seed, tmp_path), method, seed) < TOLERANCE for seed in SEEDS)
+    assert any(
+        relative_error(train_with_simulator(method, seed, tmp_path), method, seed) < TOLERANCE
+        for seed in SEEDS
+    )
 
 
-# Long runs amplify rounding errors, so only their final losses can be compared. A small network keeps them affordable.
+# Long runs amplify rounding errors, so only their final losses can be compared. A small network
+# keeps them affordable.
 LONG_STEPS, LONG_SEEDS = 400, range(3)
 
 
@@ -162,8 +218,12 @@ def long_lr(step):
 def small_model(seed):
     torch.manual_seed(seed)
     torch.set_num_threads(1)
-    return torch.nn.Sequential(torch.nn.Linear(8, 32, bias=False), torch.nn.BatchNorm1d(32), torch.nn.ReLU(),
-                               torch.nn.Linear(32, CLASSES))
+    return torch.nn.Sequential(
+        torch.nn.Linear(8, 32, bias=False),
+        torch.nn.BatchNorm1d(32),
+        torch.nn.ReLU(),
+        torch.nn.Linear(32, CLASSES),
+    )
 
 
 def quadrants(worker, step, size=BATCH_SIZE):
@@ -179,7 +239,10 @@ def held_out_loss(model):
 
 
 def final_losses(method):
-    return [held_out_loss(fit_with_site(small_model(seed), method, LONG_STEPS, quadrants, long_lr)) for seed in LONG_SEEDS]
+    return [
+        held_out_loss(fit_with_site(small_model(seed), method, LONG_STEPS, quadrants, long_lr))
+        for seed in LONG_SEEDS
+    ]
 
 
 @functools.cache
@@ -197,6 +260,12 @@ def final_reference_losses(method):
 def test_the_final_loss_matches_plain_pytorch_within_seed_noise(method):
     expected = final_reference_losses(method)
     noise = expected.std(ddof=1)
-    assert abs(np.mean(job.run("papers_test.final_losses", WORKERS, method=method)[0]) - expected.mean()) < noise
+    assert (
+        abs(
+            np.mean(job.run("papers_test.final_losses", WORKERS, method=method)[0])
+            - expected.mean()
+        )
+        < noise
+    )
     other = final_reference_losses("a2sgd" if method == "parallel" else "parallel")
     assert abs(other.mean() - expected.mean()) > noise, "the test cannot tell the methods apart"

@@ -1,4 +1,7 @@
-"""Rounds and checkpoints of models that span many chunks. The functions without `test_` run on the ranks of a job."""
+"""Rounds and checkpoints of models that span many chunks.
+
+The functions without `test_` run on the ranks of a job.
+"""
 
 import json
 import pathlib
@@ -24,10 +27,19 @@ METHODS = {
     "gossip": tacit.Recipe("gossip-pga", schedule="every(5)"),
     "delayed": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="bf16"),
     "delayed random-k": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
-    "streaming": tacit.Recipe("streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"),
+    "streaming": tacit.Recipe(
+        "streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"
+    ),
 }
 PLAN_KEYS = ("step", "to", "bits", "overlaps", "scatters")
-PLANS = {"changing plans": [(0, 1, 0.3, True, True), (5, 2, 1.5, True, False), (8, 1, 1, False, True), (9, 1, 4, True, True)]}
+PLANS = {
+    "changing plans": [
+        (0, 1, 0.3, True, True),
+        (5, 2, 1.5, True, False),
+        (8, 1, 1, False, True),
+        (9, 1, 4, True, True),
+    ]
+}
 
 
 def on_ranks(function, ranks=2, **arguments):
@@ -39,23 +51,34 @@ def method_named(name):
     if name not in PLANS:
         return METHODS[name]
     path = pathlib.Path(f"plans-{rank()}.jsonl")
-    path.write_text("\n".join(json.dumps({"type": "period", **dict(zip(PLAN_KEYS, plan))}) for plan in PLANS[name]))
+    path.write_text(
+        "\n".join(
+            json.dumps({"type": "period", **dict(zip(PLAN_KEYS, plan))}) for plan in PLANS[name]
+        )
+    )
     return tacit.Auto(replay=str(path.replace(f"{name}.jsonl")))
 
 
 class Vector(Run):
-    """Trains a vector that is divided into tensors. If they are `strided`, the library accesses them as it would a GPU's."""
+    """Trains a vector that is divided into tensors.
+
+    If they are `strided`, the library accesses them as it would a GPU's.
+    """
 
     def __init__(self, method, sizes=(SIZE,), dtype="float32", strided=False, **settings):
         parts = torch.linspace(-1, 1, sum(sizes), dtype=getattr(torch, dtype)).split(list(sizes))
-        model = torch.nn.ParameterList(part.repeat_interleave(2)[::2] if strided else part.clone() for part in parts)
+        model = torch.nn.ParameterList(
+            part.repeat_interleave(2)[::2] if strided else part.clone() for part in parts
+        )
         super().__init__(method, model, torch.optim.SGD(model.parameters(), 0.125), **settings)
         self.session = self.site.session
 
     def train(self, steps, first=None):
         first = self.site.step if first is None else first
         for step in range(first, first + steps):
-            noise = torch.randn(len(self.flat()), generator=torch.Generator().manual_seed(100 * step + rank()))
+            noise = torch.randn(
+                len(self.flat()), generator=torch.Generator().manual_seed(100 * step + rank())
+            )
             for parameter, part in zip(self.model, noise.split([len(p) for p in self.model])):
                 parameter.grad = (parameter.detach() + part).to(parameter.dtype)
             self.optimizer.step()
@@ -81,7 +104,9 @@ def vary_threads_and_tensors(size=2_300_000):
         torch.set_num_threads(1)
         expected = Vector(METHODS[name], (size,)).train(4).end()
         with mock.patch.object(torch, "get_num_threads", lambda: 3):
-            assert Vector(METHODS[name], (5, 70_000, 0, size - 70_008, 3)).train(4).end() == expected, name
+            assert (
+                Vector(METHODS[name], (5, 70_000, 0, size - 70_008, 3)).train(4).end() == expected
+            ), name
 
 
 def test_results_do_not_depend_on_threads_or_tensor_boundaries():
@@ -90,11 +115,17 @@ def test_results_do_not_depend_on_threads_or_tensor_boundaries():
 
 def train_with_changing_plans():
     method = method_named("changing plans")
-    return [Vector(method, **settings).train(12).end() for settings in ({}, {"backend": "torch"}, {"strided": True})]
+    return [
+        Vector(method, **settings).train(12).end()
+        for settings in ({}, {"backend": "torch"}, {"strided": True})
+    ]
 
 
 def test_all_kinds_of_sparse_round_give_one_model_on_all_ranks_and_engines():
-    assert len({digest for digests in on_ranks(train_with_changing_plans, 3) for digest in digests}) == 1
+    assert (
+        len({digest for digests in on_ranks(train_with_changing_plans, 3) for digest in digests})
+        == 1
+    )
 
 
 def resume(names, **settings):
@@ -102,31 +133,63 @@ def resume(names, **settings):
         expected = Vector(method, **settings).train(12).end()
         run = Vector(method, **settings).train(4)
         checkpoint = run.checkpoint()
-        assert run.train(8).end() == expected == Vector(method, checkpoint=checkpoint, **settings).train(8).end(), method
+        assert (
+            run.train(8).end()
+            == expected
+            == Vector(method, checkpoint=checkpoint, **settings).train(8).end()
+        ), method
 
 
-@pytest.mark.parametrize("names, settings", [
-    ([*METHODS, *PLANS], {}), (["lookahead", "local", "gossip"], {"dtype": "bfloat16", "backend": "torch", "strided": True})])
+@pytest.mark.parametrize(
+    "names, settings",
+    [
+        ([*METHODS, *PLANS], {}),
+        (
+            ["lookahead", "local", "gossip"],
+            {"dtype": "bfloat16", "backend": "torch", "strided": True},
+        ),
+    ],
+)
 def test_saving_changes_nothing_and_resumes_bitwise(names, settings):
     on_ranks(resume, 3, names=names, **settings)
 
 
 def compress_a_large_model(codec):
-    """Return the models of an uninterrupted run over TCP, and of a resumed run over a process group."""
-    settings = {"method": tacit.Recipe("local", schedule="every(1)", global_codec=codec), "sizes": (1000, 1 << 22, 3000)}
+    """Return the models of an uninterrupted run over TCP, and of a resumed run over a process
+    group.
+    """
+    settings = {
+        "method": tacit.Recipe("local", schedule="every(1)", global_codec=codec),
+        "sizes": (1000, 1 << 22, 3000),
+    }
     run = Vector(**settings).train(1)
     checkpoint = run.checkpoint()
-    return run.train(1).end(), Vector(**settings, checkpoint=checkpoint, backend="torch", strided=True).train(1).end()
+    return run.train(1).end(), Vector(
+        **settings, checkpoint=checkpoint, backend="torch", strided=True
+    ).train(1).end()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("codec", ["qsgd", "sign", "powersgd"])
 def test_a_codec_gives_one_large_model_on_all_ranks_and_engines(codec):
-    assert len({model for models in on_ranks(compress_a_large_model, 3, codec=codec) for model in models}) == 1
+    assert (
+        len(
+            {
+                model
+                for models in on_ranks(compress_a_large_model, 3, codec=codec)
+                for model in models
+            }
+        )
+        == 1
+    )
 
 
 def retry_steps():
-    for name, method in {**METHODS, "parallel": tacit.Synchronous(), "every step": tacit.LocalSGD(period=1)}.items():
+    for name, method in {
+        **METHODS,
+        "parallel": tacit.Synchronous(),
+        "every step": tacit.LocalSGD(period=1),
+    }.items():
         run, path = Vector(method), f"state-{rank()}"
         for first, steps in ((0, 1), (1, 1), (2, 2), (4, 1), (5, 3)):
             run.session.save(path)
@@ -143,12 +206,16 @@ def test_steps_can_be_retried_from_a_saved_state():
 
 
 def bytes_at_start():
-    """Return the bytes sent to start from equal weights, and from weights that differ in one element."""
+    """Return the bytes sent to start from equal weights, and from weights that differ in one
+    element.
+    """
     totals = []
     for difference in (0, rank()):
         model = torch.nn.ParameterList([torch.ones(SIZE)])
         model[0].data[-1] += difference
-        with mock.patch.object(_group._Network, "send", autospec=True, side_effect=_group._Network.send) as send:
+        with mock.patch.object(
+            _group._Network, "send", autospec=True, side_effect=_group._Network.send
+        ) as send:
             with Run("local", model, backend="torch").site:
                 totals.append(sum(call.args[-1] for call in send.call_args_list))
                 assert model[0].eq(1).all()
@@ -162,9 +229,14 @@ def test_only_weights_that_differ_are_broadcast():
 
 def lose_a_peer_in_a_round(method, size, fraction):
     """Fail once a fraction of the model's bytes has been sent. Return the range of the weights."""
+
     def failing_send(network, peer, address, count):
         sent.append(count)
-        return Status.PEER_LOST if sum(sent) > fraction * 4 * size else send(network, peer, address, count)
+        return (
+            Status.PEER_LOST
+            if sum(sent) > fraction * 4 * size
+            else send(network, peer, address, count)
+        )
 
     sent, send = [], _group._Network.send
     with mock.patch.object(_group._Network, "send", failing_send):
@@ -175,10 +247,15 @@ def lose_a_peer_in_a_round(method, size, fraction):
     return [value.item() for value in run.model[0].aminmax()]
 
 
-@pytest.mark.parametrize("method, size", [
-    ('schedule = "every(1)"', SIZE), pytest.param("gossip", 40_000_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "method, size",
+    [('schedule = "every(1)"', SIZE), pytest.param("gossip", 40_000_000, marks=pytest.mark.full)],
+)
 def test_a_lost_peer_does_not_leave_a_partly_mixed_model(method, size):
-    assert on_ranks(lose_a_peer_in_a_round, method=method, size=size, fraction=0.9) == ([1, 1], [2, 2])
+    assert on_ranks(lose_a_peer_in_a_round, method=method, size=size, fraction=0.9) == (
+        [1, 1],
+        [2, 2],
+    )
 
 
 def fill_the_disk():
@@ -202,7 +279,12 @@ def test_a_full_disk_keeps_the_previous_checkpoint_and_training_continues():
 def load_mismatched_states():
     """Return the errors, and whether training continues as if nothing had been loaded."""
     method, errors = METHODS["lookahead"], []
-    cases = {"own": (method, SIZE, 8), "earlier": (method, SIZE, 6), "model": (method, SIZE + 1, 8), "recipe": ("local", SIZE, 8)}
+    cases = {
+        "own": (method, SIZE, 8),
+        "earlier": (method, SIZE, 6),
+        "model": (method, SIZE + 1, 8),
+        "recipe": ("local", SIZE, 8),
+    }
     for name, (recipe, size, steps) in cases.items():
         with Vector(recipe, (size,)).train(steps).site as site:
             site.session.save(f"{name}-{rank()}")
@@ -217,7 +299,10 @@ def load_mismatched_states():
 def test_all_ranks_reject_a_state_of_another_step_model_or_recipe():
     (first, first_continues), (second, second_continues) = on_ranks(load_mismatched_states)
     assert first_continues and second_continues
-    assert "from step 8, but that of rank 1 is from step 6" in first[0] and "of rank 0 is from step 8" in second[0]
+    assert (
+        "from step 8, but that of rank 1 is from step 6" in first[0]
+        and "of rank 0 is from step 8" in second[0]
+    )
     assert all("rank 1 could not read its state" in error for error in first[1:])
     assert "different shapes" in second[1] and "different recipe" in second[2]
 
@@ -225,7 +310,10 @@ def test_all_ranks_reject_a_state_of_another_step_model_or_recipe():
 def fail_after_loading_has_begun():
     run = Vector(METHODS["lookahead"], strided=True)
     run.session.save("state")
-    with mock.patch("tacit.torch._device._staging.copy", side_effect=MemoryError), pytest.raises(tacit.Error):
+    with (
+        mock.patch("tacit.torch._device._staging.copy", side_effect=MemoryError),
+        pytest.raises(tacit.Error),
+    ):
         run.session.load("state")
     with pytest.raises(tacit.Error, match="loaded only in part"):
         run.train(1)
@@ -260,7 +348,9 @@ def load_rank_0s_state():
 
 
 def test_the_residuals_of_rank_0s_state_are_reset():
-    assert all(changed == pytest.approx(0.01, abs=0.001) for changed in on_ranks(load_rank_0s_state))
+    assert all(
+        changed == pytest.approx(0.01, abs=0.001) for changed in on_ranks(load_rank_0s_state)
+    )
 
 
 def corrupt_during_a_delay(name):
@@ -300,6 +390,8 @@ def average_a_large_model(method, backend):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("method, backend", [('schedule = "every(1)"', "tcp"), ("gossip", "tcp"), ("gossip", "torch")])
+@pytest.mark.parametrize(
+    "method, backend", [('schedule = "every(1)"', "tcp"), ("gossip", "tcp"), ("gossip", "torch")]
+)
 def test_a_round_in_segments_covers_the_whole_model(method, backend):
     assert on_ranks(average_a_large_model, method=method, backend=backend) == ([3, 3], [3, 3])

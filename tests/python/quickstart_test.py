@@ -24,4 +24,6 @@ def test_documented_tables_match_the_output(tmp_path):
     assert arguments_in("docs/getting-started.md") == arguments
     output = subprocess.check_output([job.PROGRAM, "compare", *arguments], cwd=tmp_path, text=True)
     for page in ("README.md", "docs/getting-started.md"):
-        assert table_in((ROOT / page).read_text()) == table_in(output), f"update {page} and run scripts/pictures"
+        assert table_in((ROOT / page).read_text()) == table_in(output), (
+            f"update {page} and run scripts/pictures"
+        )

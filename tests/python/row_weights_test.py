@@ -1,4 +1,6 @@
-"""Tests that `auto` moves the row of a token as Adam would with the mean gradient, although the sites' gradients differ."""
+"""Tests that `auto` moves the row of a token as Adam would with the mean gradient, although the
+sites' gradients differ.
+"""
 
 import statistics
 import time
@@ -20,28 +22,49 @@ METHOD = tacit.Recipe("auto", schedule="every(1)", global_codec="sparse(density=
 
 
 def train_on_disjoint_tokens(is_sharded=False, **options):
-    """Return how far the rows of each matrix move, in steps. A site pulls its own rows up, and gently pushes the others down."""
+    """Return how far the rows of each matrix move, in steps.
+
+    A site pulls its own rows up, and gently pushes the others down.
+    """
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    mesh = dist.device_mesh.init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("site", "shard"))
-    model = torch.nn.Sequential(*(torch.nn.Embedding.from_pretrained(torch.ones(rows, 16), False) for rows in (ROWS, 20, ROWS)))
+    mesh = dist.device_mesh.init_device_mesh(
+        "cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("site", "shard")
+    )
+    model = torch.nn.Sequential(
+        *(
+            torch.nn.Embedding.from_pretrained(torch.ones(rows, 16), False)
+            for rows in (ROWS, 20, ROWS)
+        )
+    )
     if is_sharded:
         fully_shard(model, mesh=mesh["shard"])
     optimizer = torch.optim.Adam(model.parameters(), LR)
     per = "host" if is_sharded else "process"
-    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, per=per, lockstep=True, **options):
+    with tacit.torch.Site(
+        model, optimizer, METHOD, batch_size=1, per=per, lockstep=True, **options
+    ):
         for weights in model.parameters():
             is_own = torch.arange(len(weights)) % 2 == mesh.get_coordinate()[0]
             gradient = torch.where(is_own, -1, 0.01)[:, None].repeat(1, 16)
-            weights.grad = distribute_tensor(gradient, weights.device_mesh, weights.placements) if is_sharded else gradient
+            weights.grad = (
+                distribute_tensor(gradient, weights.device_mesh, weights.placements)
+                if is_sharded
+                else gradient
+            )
         for _ in range(STEPS):
             optimizer.step()
-    return [(((p.full_tensor() if is_sharded else p).mean(1) - 1) / LR).tolist() for p in model.parameters()]
+    return [
+        (((p.full_tensor() if is_sharded else p).mean(1) - 1) / LR).tolist()
+        for p in model.parameters()
+    ]
 
 
-@pytest.mark.parametrize(("ranks", "options"),
-                         [(2, {}), (2, {"backend": "tcp"}), (4, {"is_sharded": True, "state_location": "device"})],
-                         ids=["host", "tcp", "fsdp"])
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [(2, {}), (2, {"backend": "tcp"}), (4, {"is_sharded": True, "state_location": "device"})],
+    ids=["host", "tcp", "fsdp"],
+)
 def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(ranks, options):
     first, *others = job.run("row_weights_test.train_on_disjoint_tokens", ranks, **options)
     embedding, hidden, output = first
@@ -51,16 +74,22 @@ def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(ranks, option
 
 
 def shares_of_a_fast_site():
-    """Return this site's share of the mean moment in each round. Rank 0 is four times as fast as rank 1."""
+    """Return this site's share of the mean moment in each round.
+
+    Rank 0 is four times as fast as rank 1.
+    """
     model, shares, run_pass = torch.nn.Embedding(ROWS, 16), [], SiteThread._run_pass
 
     def record(thread, request):
-        shares.extend(matrix.share for matrix in request.matrices[:request.matrix_count])
+        shares.extend(matrix.share for matrix in request.matrices[: request.matrix_count])
         return run_pass(thread, request)
 
     model.weight.grad, optimizer = torch.ones(ROWS, 16), torch.optim.Adam(model.parameters(), LR)
     step_s = 0.2 if rank() else 0.05
-    with mock.patch.object(SiteThread, "_run_pass", record), tacit.torch.Site(model, optimizer, batch_size=1, per="process"):
+    with (
+        mock.patch.object(SiteThread, "_run_pass", record),
+        tacit.torch.Site(model, optimizer, batch_size=1, per="process"),
+    ):
         for _ in range(round(1.6 / step_s)):
             time.sleep(step_s)
             optimizer.step()

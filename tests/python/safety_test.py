@@ -1,4 +1,5 @@
-"""Ordinary scripts and ordinary mistakes must train the right model, or fail with an error that names the fix.
+"""Ordinary scripts and ordinary mistakes must train the right model, or fail with an error that
+names the fix.
 
 The functions without `test_` run on the ranks of a job.
 """
@@ -26,7 +27,17 @@ import job
 import tacit.torch
 from sites import free_port
 from tacit.torch._device import _binder
-from training import Run, default_group, loss_of, make_model, make_optimizer, make_site, rank, recorded_warnings, values_of
+from training import (
+    Run,
+    default_group,
+    loss_of,
+    make_model,
+    make_optimizer,
+    make_site,
+    rank,
+    recorded_warnings,
+    values_of,
+)
 
 
 def on_ranks(function, ranks=2, **arguments):
@@ -34,8 +45,13 @@ def on_ranks(function, ranks=2, **arguments):
 
 
 def for_each(function, cases, ranks=2):
-    """Run the function once per dictionary of arguments, all in one job. Return each case with its results by rank."""
-    return zip(cases, job.run_all([[f"safety_test.{function.__name__}", case] for case in cases], ranks))
+    """Run the function once per dictionary of arguments, all in one job.
+
+    Return each case with its results by rank.
+    """
+    return zip(
+        cases, job.run_all([[f"safety_test.{function.__name__}", case] for case in cases], ranks)
+    )
 
 
 def collectives_so_far(process_group):
@@ -57,7 +73,8 @@ def count_ddp_collectives(ddp_first, options):
     for step in range(8):
         optimizer.zero_grad()
         for last in (False, True):
-            ddp.require_backward_grad_sync = last or step == 0  # as nanoGPT does; a static graph needs the first
+            # As nanoGPT does; a static graph needs the first.
+            ddp.require_backward_grad_sync = last or step == 0
             loss_of(ddp, step).backward()
         optimizer.step()
     during = collectives_so_far(process_group) - before
@@ -67,8 +84,11 @@ def count_ddp_collectives(ddp_first, options):
 
 
 def test_ddp_sends_nothing_until_the_end():
-    cases = [{"ddp_first": first, "options": options} for first in (False, True)
-             for options in ({}, {"find_unused_parameters": True}, {"static_graph": True})]
+    cases = [
+        {"ddp_first": first, "options": options}
+        for first in (False, True)
+        for options in ({}, {"find_unused_parameters": True}, {"static_graph": True})
+    ]
     for case, results in for_each(count_ddp_collectives, cases):
         for during, after in results:
             assert during == 0, case
@@ -103,6 +123,7 @@ def test_a_ddp_wrapper_that_the_site_cannot_know_is_an_error(tmp_path):
 
 def clip(variant):
     """Accumulate two batches and clip. Return the model."""
+
     def checkpointed(x):
         for layer in model:
             x = checkpoint(layer, x.requires_grad_(), use_reentrant=True)
@@ -112,7 +133,11 @@ def clip(variant):
     model = make_model()
     optimizer = make_optimizer(model)
     forward = DistributedDataParallel(model) if "ddp" in variant else checkpointed
-    with contextlib.nullcontext() if variant == "ddp" else make_site(model, optimizer, "parallel", max_norm=0.3):
+    with (
+        contextlib.nullcontext()
+        if variant == "ddp"
+        else make_site(model, optimizer, "parallel", max_norm=0.3)
+    ):
         for step in range(12):
             optimizer.zero_grad()
             for part in range(2):
@@ -124,7 +149,9 @@ def clip(variant):
 
 
 def test_clipping_under_parallel_matches_ddp():
-    (_, expected), *others = for_each(clip, [{"variant": variant} for variant in ("ddp", "tacit with ddp", "checkpointed")])
+    (_, expected), *others = for_each(
+        clip, [{"variant": variant} for variant in ("ddp", "tacit with ddp", "checkpointed")]
+    )
     for case, results in others:
         assert results[0] == results[1] == pytest.approx(expected[0], abs=1e-5), case
 
@@ -145,7 +172,10 @@ def test_ranks_may_have_unequal_numbers_of_backward_passes():
 
 def use_a_backend_that_lacks_the_other_ranks():
     ddp = DistributedDataParallel(make_model(), process_group=default_group())
-    with mock.patch.dict(os.environ, clear=True), pytest.raises(tacit.ConfigError, match="the backend has 1 ranks"):
+    with (
+        mock.patch.dict(os.environ, clear=True),
+        pytest.raises(tacit.ConfigError, match="the backend has 1 ranks"),
+    ):
         Run("local", ddp)
 
 
@@ -168,7 +198,9 @@ def fraction_of_small_updates_kept(method, **settings):
     torch.manual_seed(rank())
     model = torch.nn.Linear(64, 64, bias=False).bfloat16()
     torch.nn.init.normal_(model.weight, std=0.02)
-    site = make_site(model, optimizer := StochasticSGD(model.parameters(), 1e-5), method, **settings)
+    site = make_site(
+        model, optimizer := StochasticSGD(model.parameters(), 1e-5), method, **settings
+    )
     before = model.weight.detach().float()
     for _ in range(240):
         model.weight.grad = torch.full_like(model.weight, 0.25)
@@ -217,9 +249,16 @@ def corrupt_last_rank(method, factor, at=40, **settings):
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.full)])
 def test_a_corrupt_rank_is_named_and_restored(ranks):
-    methods = [{"method": method} for method in ("local", "delayed-local", "gossip", "sgp-push", "auto", "parallel", "topk")]
-    methods += [{"method": "streaming-diloco", "schedule": "every(20)"}, {"method": "local", "optimizer_state": "average"},
-                {"method": "local", "backend": "torch"}, {"method": "local", "at": 2}]
+    methods = [
+        {"method": method}
+        for method in ("local", "delayed-local", "gossip", "sgp-push", "auto", "parallel", "topk")
+    ]
+    methods += [
+        {"method": "streaming-diloco", "schedule": "every(20)"},
+        {"method": "local", "optimizer_state": "average"},
+        {"method": "local", "backend": "torch"},
+        {"method": "local", "at": 2},
+    ]
     cases = [{**method, "factor": factor} for method in methods for factor in ("1e6", "nan")]
     for case, results in for_each(corrupt_last_rank, cases, ranks):
         for loss, model, _ in results:
@@ -248,8 +287,11 @@ def train_on_skewed_data(method, init, jump_at):
 
 
 def test_healthy_non_iid_runs_are_not_rejected():
-    cases = [{"method": method, "init": init, "jump_at": jump_at} for method in ("local", "gossip", "auto", "parallel")
-             for init, jump_at in ((0, 60), (1, 60), (1, 0))]
+    cases = [
+        {"method": method, "init": init, "jump_at": jump_at}
+        for method in ("local", "gossip", "auto", "parallel")
+        for init, jump_at in ((0, 60), (1, 60), (1, 0))
+    ]
     for case, results in for_each(train_on_skewed_data, cases, ranks=3):
         assert results == ([], [], []), case
 
@@ -258,7 +300,9 @@ def train_with_one_nan_gradient(method):
     model = make_model()
     with recorded_warnings() as messages:
         run = Run(method, model, torch.optim.AdamW(model.parameters(), 0.02))
-        model[0].weight.register_hook(lambda gradient: gradient * math.nan if (rank(), run.site.step) == (1, 30) else gradient)
+        model[0].weight.register_hook(
+            lambda gradient: gradient * math.nan if (rank(), run.site.step) == (1, 30) else gradient
+        )
         run.train(60).end()
     return run.loss.item(), messages
 
@@ -267,7 +311,9 @@ def test_a_nan_gradient_is_skipped():
     cases = [{"method": method} for method in ("parallel", "local", "auto", "d2")]
     for case, results in for_each(train_with_one_nan_gradient, cases):
         assert all(loss < 1 for loss, _ in results), case
-        assert [message[:31] for message in results[1][1]] == ["rank 1 had a non-finite or outl"], case
+        assert [message[:31] for message in results[1][1]] == ["rank 1 had a non-finite or outl"], (
+            case
+        )
 
 
 # Changes to the model during training
@@ -276,7 +322,10 @@ def test_a_nan_gradient_is_skipped():
 @pytest.mark.parametrize("backend", [None, "tcp"])
 def test_weights_cannot_be_loaded_as_an_update(model, backend):
     other = make_model(seed=5)
-    with Run("diloco", model, backend=backend, port=free_port()).site, pytest.raises(tacit.ConfigError, match="before creating"):
+    with (
+        Run("diloco", model, backend=backend, port=free_port()).site,
+        pytest.raises(tacit.ConfigError, match="before creating"),
+    ):
         model.load_state_dict(other.state_dict())
     assert values_of(model) == values_of(make_model())
     model.load_state_dict(other.state_dict())
@@ -296,14 +345,20 @@ def swap_weights_for_evaluation(swaps):
 
 
 def test_weights_may_be_swapped_and_copied_on_one_rank():
-    (_, swapped), (_, plain) = for_each(swap_weights_for_evaluation, [{"swaps": True}, {"swaps": False}])
+    (_, swapped), (_, plain) = for_each(
+        swap_weights_for_evaluation, [{"swaps": True}, {"swaps": False}]
+    )
     assert swapped == plain
 
 
 def freeze_during_training(method):
     if method == "auto":  # a compressed round would still apply earlier updates after the freeze
         method = tacit.Recipe("auto", schedule="auto(sensitivity=1e12)")
-    run = Run(method, model := make_model(), torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1))
+    run = Run(
+        method,
+        model := make_model(),
+        torch.optim.AdamW(model[0].parameters(), 0.01, weight_decay=0.1),
+    )
     run.optimizer.add_param_group({"params": model[2].parameters()})
     with run.train(3).site:
         frozen, head = values_of(model[0].requires_grad_(False)), values_of(model[2])
@@ -312,13 +367,19 @@ def freeze_during_training(method):
 
 
 def test_frozen_layers_stay_and_groups_from_generators_train():
-    for case, results in for_each(freeze_during_training, [{"method": method} for method in ("parallel", "topk", "auto")]):
+    for case, results in for_each(
+        freeze_during_training, [{"method": method} for method in ("parallel", "topk", "auto")]
+    ):
         assert results == ([True, True], [True, True]), case
 
 
 def train_a_parameter_outside_the_model():
     model, scale = make_model(), torch.nn.Parameter(torch.ones(()))
-    with Run("parallel", model, torch.optim.SGD([*model.parameters(), scale], 0.1)).train(5, lambda x: scale * model(x)).site:
+    with (
+        Run("parallel", model, torch.optim.SGD([*model.parameters(), scale], 0.1))
+        .train(5, lambda x: scale * model(x))
+        .site
+    ):
         return scale.item()
 
 
@@ -338,11 +399,17 @@ def final_state(method, slow=False):
     is_last = values_of(model) == run.end()
     if rank() == 0:
         run.checkpoint()
-    return {name: value.tolist() for name, value in model.state_dict().items() if value.is_floating_point()}, is_last
+    return {
+        name: value.tolist()
+        for name, value in model.state_dict().items()
+        if value.is_floating_point()
+    }, is_last
 
 
 def test_all_ranks_hold_the_same_model_after_end():
-    cases = [{"method": method} for method in ("parallel", "local", "gossip", "delayed-local", "a2sgd")]
+    cases = [
+        {"method": method} for method in ("parallel", "local", "gossip", "delayed-local", "a2sgd")
+    ]
     for case, results in for_each(final_state, [*cases, {"method": "auto", "slow": True}], ranks=3):
         assert all(state == results[0][0] for state, _ in results), case
         if case["method"] == "parallel":
@@ -360,7 +427,9 @@ def count_open_files(backend):
 
 @pytest.mark.parametrize("backend", [None, "torch"])
 def test_a_sweep_does_not_accumulate_connections(backend):
-    assert all(counts[-1] <= counts[1] + 2 for counts in on_ranks(count_open_files, backend=backend))
+    assert all(
+        counts[-1] <= counts[1] + 2 for counts in on_ranks(count_open_files, backend=backend)
+    )
 
 
 def start_with_an_unwritable_directory():
@@ -393,8 +462,23 @@ print("finished", flush=True)
 
 def launch(tmp_path, script, *arguments, timeout=120):
     (tmp_path / "script.py").write_text(script)
-    return subprocess.run([job.PROGRAM, "launch", "-n", "2", "--", sys.executable, "-B", "script.py", *map(str, arguments)],
-                          cwd=tmp_path, capture_output=True, text=True, timeout=timeout)
+    return subprocess.run(
+        [
+            job.PROGRAM,
+            "launch",
+            "-n",
+            "2",
+            "--",
+            sys.executable,
+            "-B",
+            "script.py",
+            *map(str, arguments),
+        ],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=timeout,
+    )
 
 
 @pytest.mark.parametrize("code", [0, 1])
@@ -416,7 +500,10 @@ def test_ranks_that_finish_together_need_no_end(tmp_path):
 def resume_with_statistics():
     run = Run(method := tacit.LocalSGD(period=100), make_model(norm=True)).train(5)
     own, saved = copy.deepcopy(run.model.state_dict()), [run.checkpoint()]
-    with pytest.raises(tacit.ConfigError, match="all ranks must call"), run.site.shared_model(only_rank_0=True):
+    with (
+        pytest.raises(tacit.ConfigError, match="all ranks must call"),
+        run.site.shared_model(only_rank_0=True),
+    ):
         pass
     run.end()
     for expected in (own, saved[0]["model"]):
@@ -444,14 +531,18 @@ def load_truncated_state(truncated_on):
 
 
 def test_a_truncated_state_is_an_error_and_changes_nothing():
-    (_, plain), (_, both), (_, one) = for_each(load_truncated_state, [{"truncated_on": ranks} for ranks in ([], [0, 1], [1])])
+    (_, plain), (_, both), (_, one) = for_each(
+        load_truncated_state, [{"truncated_on": ranks} for ranks in ([], [0, 1], [1])]
+    )
     assert all("is truncated or corrupt" in message for message, _ in both)
     assert "rank 1 could not read" in one[0][0] and "truncated" in one[1][0]
     assert all(model == plain[0][1] for _, model in both + one)
 
 
 def round_trip_a_large_state():
-    model = torch.nn.Linear(1 << 15, (1 << 15) + 64, bias=False, device="meta").to_empty(device="cpu")
+    model = torch.nn.Linear(1 << 15, (1 << 15) + 64, bias=False, device="meta").to_empty(
+        device="cpu"
+    )
     model.weight.data.copy_(torch.arange(len(model.weight)).unsqueeze(1))
     with contextlib.closing(Run("local", model, guard=False).site) as site:
         state = _binder.save_state(site.session)
@@ -497,9 +588,12 @@ site.end()
 @pytest.mark.full
 def test_gpt2_resumes_in_new_processes(tmp_path):
     try:
-        whole, resumed = (launch(tmp_path, GPT2_SCRIPT, mode, timeout=600) for mode in ("save", "resume"))
+        whole, resumed = (
+            launch(tmp_path, GPT2_SCRIPT, mode, timeout=600) for mode in ("save", "resume")
+        )
         assert (whole.returncode, resumed.returncode) == (0, 0), whole.stderr + resumed.stderr
-        assert (tmp_path / "0.pt").stat().st_size > 3 * 4 * 124e6  # the parameters, the shared model and the residual
+        # The parameters, the shared model and the residual.
+        assert (tmp_path / "0.pt").stat().st_size > 3 * 4 * 124e6
     finally:
         for file in tmp_path.glob("*.pt"):
             file.unlink()
@@ -543,12 +637,18 @@ def test_a_state_without_its_weights_warns(model):
     run = Run("local", model).train(3)
     run.end()
     for resumed in (model, make_model()):
-        with recorded_warnings() as messages, make_site(resumed, make_optimizer(resumed), "local", state=run.site.state_dict()):
+        with (
+            recorded_warnings() as messages,
+            make_site(resumed, make_optimizer(resumed), "local", state=run.site.state_dict()),
+        ):
             assert any("load them" in message for message in messages) == (resumed is not model)
 
 
 def test_a_pickled_model_needs_only_its_own_classes(model):
-    with Run("local", model).site, torch.serialization.safe_globals([type(layer) for layer in model.modules()]):
+    with (
+        Run("local", model).site,
+        torch.serialization.safe_globals([type(layer) for layer in model.modules()]),
+    ):
         torch.save(model, "model.pt")
         assert values_of(torch.load("model.pt", weights_only=True)) == values_of(model)
 
@@ -576,7 +676,11 @@ def test_a_step_that_calls_that_of_its_base_class_counts_once(model, backend):
         def step(self):
             super().step()
 
-    with Run("local", model, Derived(model.parameters(), 0.1), backend=backend, port=free_port()).train(3).site as site:
+    with (
+        Run("local", model, Derived(model.parameters(), 0.1), backend=backend, port=free_port())
+        .train(3)
+        .site as site
+    ):
         assert site.step == 3
 
 
@@ -588,7 +692,10 @@ def test_a_buffer_that_changes_warns(model):
 
 
 def test_two_sites_must_not_share_parameters(model):
-    with Run("local", model, make_optimizer(model[0])).site, pytest.raises(tacit.ConfigError, match="all optimizers to one site"):
+    with (
+        Run("local", model, make_optimizer(model[0])).site,
+        pytest.raises(tacit.ConfigError, match="all optimizers to one site"),
+    ):
         Run("local", model, make_optimizer(model[2]))
 
 
@@ -632,6 +739,7 @@ def test_rebinding_an_array_instead_of_updating_it_warns():
 
 def bind_a_jax_array():
     import jax.numpy
+
     with pytest.raises(tacit.ConfigError, match="immutable"):
         tacit.Session("local").bind(tacit.Role.PARAMETERS, {"w": jax.numpy.zeros(8)})
 

@@ -14,11 +14,26 @@ LR, STEPS = 1e-4, 120
 
 def simulate(directory, method, backend, task="mlp", *flags):
     """Return the log and the model."""
-    subprocess.check_output([job.PROGRAM, "run", f"--method={method}", f"--task={task}", f"--steps={STEPS}",
-                             f"--backend=sim(nodes=3, step_ms=100, gbit_per_s=0.001, {backend})", f"--out={directory}",
-                             "--force", *flags], stderr=subprocess.DEVNULL)
+    subprocess.check_output(
+        [
+            job.PROGRAM,
+            "run",
+            f"--method={method}",
+            f"--task={task}",
+            f"--steps={STEPS}",
+            f"--backend=sim(nodes=3, step_ms=100, gbit_per_s=0.001, {backend})",
+            f"--out={directory}",
+            "--force",
+            *flags,
+        ],
+        stderr=subprocess.DEVNULL,
+    )
     records = [json.loads(line) for line in (directory / "run.jsonl").read_text().splitlines()]
-    return records, [value for tensor in load_file(directory / "model.safetensors").values() for value in tensor.flatten().tolist()]
+    return records, [
+        value
+        for tensor in load_file(directory / "model.safetensors").values()
+        for value in tensor.flatten().tolist()
+    ]
 
 
 def last(records, key):
@@ -27,20 +42,34 @@ def last(records, key):
 
 def test_a_slow_site_holds_up_only_methods_in_lockstep(tmp_path):
     for method, slowdown in (("auto", 1), ("local", 1), ("gossip-pga", 4)):
-        times = [last(simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=10)")[0], "time_s") for speeds in
-                 ([1], [1, 1, 0.25])]
+        times = [
+            last(simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=10)")[0], "time_s")
+            for speeds in ([1], [1, 1, 0.25])
+        ]
         assert times[1] / times[0] == pytest.approx(slowdown, rel=0.03), method
 
 
 @pytest.mark.parametrize("method", ["gossip-pga", "gossip-aga", "lupa", "adpsgd", "a2sgd"])
 def test_sites_in_lockstep_reach_the_model_of_ranks(tmp_path, method):
-    assert simulate(tmp_path, method, "sites=[1, 2, 3]")[1] == simulate(tmp_path, method, "sites=[]")[1]
+    assert (
+        simulate(tmp_path, method, "sites=[1, 2, 3]")[1]
+        == simulate(tmp_path, method, "sites=[]")[1]
+    )
 
 
 def test_auto_weights_each_sample_equally(tmp_path):
-    """With small steps, the model moves toward each site's optimum in proportion to the site's speed."""
+    """With small steps, the model moves toward each site's optimum in proportion to the site's
+    speed.
+    """
+
     def moved(speeds):
-        return simulate(tmp_path, "auto", f"sites={speeds}", "quadratic(dim=1)", f"--inner=sgd(lr={LR}, momentum=0)")[1][0]
+        return simulate(
+            tmp_path,
+            "auto",
+            f"sites={speeds}",
+            "quadratic(dim=1)",
+            f"--inner=sgd(lr={LR}, momentum=0)",
+        )[1][0]
 
     equal, without_third, half = moved([1]), moved([1, 1, 1e-6]), moved([1, 1, 0.5])
     assert not math.isclose(equal, without_third, rel_tol=0.2)
@@ -49,15 +78,33 @@ def test_auto_weights_each_sample_equally(tmp_path):
 
 @pytest.mark.parametrize("method", ["auto", "local", "gossip-pga"])
 def test_sites_learn_through_failures_which_can_be_replayed(tmp_path, method):
-    records, model = simulate(tmp_path / "a", method, "sites=[1, 1, 0.4], failure_prob=0.02, rejoin_prob=0.2, min_ranks=1")
+    records, model = simulate(
+        tmp_path / "a", method, "sites=[1, 1, 0.4], failure_prob=0.02, rejoin_prob=0.2, min_ranks=1"
+    )
     assert sum("members" in record for record in records) > 3
-    assert last(records, "val/loss") < 1.5 * last(simulate(tmp_path / "b", method, "sites=[1, 1, 0.4]")[0], "val/loss")
-    assert simulate(tmp_path / "c", method, f'sites=[1, 1, 0.4], replay="{tmp_path}/a/run.jsonl"')[1] == model
+    assert last(records, "val/loss") < 1.5 * last(
+        simulate(tmp_path / "b", method, "sites=[1, 1, 0.4]")[0], "val/loss"
+    )
+    assert (
+        simulate(tmp_path / "c", method, f'sites=[1, 1, 0.4], replay="{tmp_path}/a/run.jsonl"')[1]
+        == model
+    )
 
 
 @pytest.mark.parametrize(("gbit_per_s", "recommends"), [(100, True), (0.001, False)])
 def test_sites_with_costly_rounds_recommend_ddp_on_a_fast_link(tmp_path, gbit_per_s, recommends):
     backend = f"sim(nodes=3, sites=[1], step_ms=100, gbit_per_s={gbit_per_s}, copy_gb_per_s=0.01)"
-    output = subprocess.check_output([job.PROGRAM, "run", "--method=auto", "--task=quadratic(dim=100000)", "--steps=400",
-                                      f"--backend={backend}", f"--out={tmp_path}/run"], stderr=subprocess.STDOUT, text=True)
+    output = subprocess.check_output(
+        [
+            job.PROGRAM,
+            "run",
+            "--method=auto",
+            "--task=quadratic(dim=100000)",
+            "--steps=400",
+            f"--backend={backend}",
+            f"--out={tmp_path}/run",
+        ],
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
     assert ("synchronous training would probably" in output) == recommends

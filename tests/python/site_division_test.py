@@ -19,15 +19,28 @@ from sites import free_port, wait_until
 from tacit.torch._sites._division import Batch, Plan, best_plan, better_plan
 
 
-@pytest.mark.parametrize(("batch", "speeds", "splits", "parts"), [
-    (Batch(4, 8), [1, 1], False, [2, 2]), (Batch(1, 8), [1, 1], True, [4, 4]), (Batch(3, 8), [1, 1], True, [4, 4]),
-    (Batch(3, 1), [1, 1], False, [2, 1]), (Batch(7, 8), [3, 3, 1], False, [3, 3, 1]), (Batch(2, 8), [1] * 4, True, [2] * 4),
-    (Batch(1, 4), [100, 1, 1], True, [2, 1, 1])])
+@pytest.mark.parametrize(
+    ("batch", "speeds", "splits", "parts"),
+    [
+        (Batch(4, 8), [1, 1], False, [2, 2]),
+        (Batch(1, 8), [1, 1], True, [4, 4]),
+        (Batch(3, 8), [1, 1], True, [4, 4]),
+        (Batch(3, 1), [1, 1], False, [2, 1]),
+        (Batch(7, 8), [3, 3, 1], False, [3, 3, 1]),
+        (Batch(2, 8), [1] * 4, True, [2] * 4),
+        (Batch(1, 4), [100, 1, 1], True, [2, 1, 1]),
+    ],
+)
 def test_a_plan_covers_the_batch_once_and_prefers_whole_micro_batches(batch, speeds, splits, parts):
     plan = best_plan(batch, speeds)
     assert plan == (splits, parts)
-    covered = [cell for portion in map(plan.portion, range(len(speeds)))
-               for cell in itertools.product(portion.micro_batches(batch.micro_batches), portion.groups(batch.groups))]
+    covered = [
+        cell
+        for portion in map(plan.portion, range(len(speeds)))
+        for cell in itertools.product(
+            portion.micro_batches(batch.micro_batches), portion.groups(batch.groups)
+        )
+    ]
     assert sorted(covered) == list(itertools.product(*map(range, batch)))
 
 
@@ -43,14 +56,26 @@ def regression():
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model, inputs = torch.nn.Linear(16, 1), torch.randn(20_000, 16)
-    return (model, torch.optim.Adam(model.parameters(), 0.001),
-            lambda rows=slice(None): (model(inputs[rows]) - inputs[rows].sum(1, keepdim=True) / 4).square().mean())
+    return (
+        model,
+        torch.optim.Adam(model.parameters(), 0.001),
+        lambda rows=slice(None): (
+            (model(inputs[rows]) - inputs[rows].sum(1, keepdim=True) / 4).square().mean()
+        ),
+    )
 
 
 def train_on_loader(directory, steps=400, workers=0, **options):
-    """Train as a site, or alone if there is no directory. Return the samples, the steps and the final loss."""
+    """Train as a site, or alone if there is no directory.
+
+    Return the samples, the steps and the final loss.
+    """
     model, optimizer, loss_of = regression()
-    loader, seen, counted = torch.utils.data.DataLoader(range(8 * steps), 8, shuffle=True, num_workers=workers), [], []
+    loader, seen, counted = (
+        torch.utils.data.DataLoader(range(8 * steps), 8, shuffle=True, num_workers=workers),
+        [],
+        [],
+    )
     site = directory and tacit.torch.Site(model, optimizer, batch_size=8, steps=steps, **options)
     for rows in site.shard(loader) if site else loader:
         optimizer.zero_grad()
@@ -58,7 +83,12 @@ def train_on_loader(directory, steps=400, workers=0, **options):
         time.sleep(0.005 * len(rows) if site else 0)
         optimizer.step()
         seen, counted = seen + rows.tolist(), [*counted, site and site.step]
-    return {"seen": seen, "steps": counted, "loss": loss_of().item(), "stats": site and site.stats()}
+    return {
+        "seen": seen,
+        "steps": counted,
+        "loss": loss_of().item(),
+        "stats": site and site.stats(),
+    }
 
 
 def results_of(cluster, sites):
@@ -68,14 +98,28 @@ def results_of(cluster, sites):
 
 
 def test_two_sites_take_every_step_and_end_near_the_unmodified_script(cluster):
-    sites = [cluster.add(name, program="site_division_test.train_on_loader", min_sites=2, workers=k) for k, name in enumerate("ab")]
+    sites = [
+        cluster.add(name, program="site_division_test.train_on_loader", min_sites=2, workers=k)
+        for k, name in enumerate("ab")
+    ]
     first, second = results_of(cluster, sites)
     full, half = (train_on_loader(None, steps)["loss"] for steps in (400, 200))
     assert first["loss"] == second["loss"] < (full + half) / 2
     assert first["steps"] == second["steps"] == list(range(1, 401))
-    assert len(first["seen"] + second["seen"]) < 1.02 * 3200 and len({*first["seen"], *second["seen"]}) > 0.98 * 3200
-    assert first["stats"]["share/b"] == pytest.approx(len(second["seen"]) / 3200, abs=0.05) and first["stats"]["sent_mb"] > 0
-    for text in ("400 steps of 8 samples, 3,200 in total", "4 of each step's 8 samples", "measured: ", "estimated: "):
+    assert (
+        len(first["seen"] + second["seen"]) < 1.02 * 3200
+        and len({*first["seen"], *second["seen"]}) > 0.98 * 3200
+    )
+    assert (
+        first["stats"]["share/b"] == pytest.approx(len(second["seen"]) / 3200, abs=0.05)
+        and first["stats"]["sent_mb"] > 0
+    )
+    for text in (
+        "400 steps of 8 samples, 3,200 in total",
+        "4 of each step's 8 samples",
+        "measured: ",
+        "estimated: ",
+    ):
         assert text in sites[0].output
 
 
@@ -83,7 +127,9 @@ def move_a_scalar(directory, **options):
     """Move a scalar by 0.01, next to a matrix with much longer steps. Return its final value."""
     model = torch.nn.ParameterList([torch.zeros(1), torch.zeros(2560, 2560)])
     optimizer, model[1].grad = torch.optim.SGD(model.parameters(), 1), torch.randn(2560, 2560)
-    with tacit.torch.Site(model, optimizer, batch_size=2, steps=100, min_sites=2, **options) as site:
+    with tacit.torch.Site(
+        model, optimizer, batch_size=2, steps=100, min_sites=2, **options
+    ) as site:
         get_batch = site.shard(lambda: torch.zeros(2))
         while not site.finished:
             model[0].grad = get_batch()[:1] - 1e-4
@@ -99,7 +145,10 @@ def test_a_scalar_is_not_rounded_to_the_scale_of_its_neighbors(cluster):
 
 
 def accumulate_over_epochs(directory, **options):
-    """Return this rank's samples in 8 steps of 32, from epochs that end within a step. Sites may have one or two ranks."""
+    """Return this rank's samples in 8 steps of 32, from epochs that end within a step.
+
+    Sites may have one or two ranks.
+    """
     model, optimizer, _ = regression()
     if "RANK" in os.environ:
         torch.distributed.init_process_group("gloo")
@@ -115,19 +164,32 @@ def accumulate_over_epochs(directory, **options):
 
 
 def test_sites_with_different_ranks_cover_each_sample_once(cluster):
-    sites = [cluster.add(name, ranks, program="site_division_test.accumulate_over_epochs") for name, ranks in (("a", 1), ("b", 2))]
+    sites = [
+        cluster.add(name, ranks, program="site_division_test.accumulate_over_epochs")
+        for name, ranks in (("a", 1), ("b", 2))
+    ]
     results_of(cluster, sites)
-    assert sorted(sample for site in sites for seen in site.result() for sample in seen) == sorted(k % 136 for k in range(256))
+    assert sorted(sample for site in sites for seen in site.result() for sample in seen) == sorted(
+        k % 136 for k in range(256)
+    )
 
 
-def train_with_counter(directory, sample_s=0.005, dies_at=None, stalls_at=None, patience=99, **options):
-    """Train like nanoGPT: with a batch function, a prefetched batch, and one counter for everything."""
+def train_with_counter(
+    directory, sample_s=0.005, dies_at=None, stalls_at=None, patience=99, **options
+):
+    """Train like nanoGPT: with a batch function, a prefetched batch, and one counter for
+    everything.
+    """
     model, optimizer, loss_of = regression()
     path = pathlib.Path(directory, "checkpoint.pt")
-    saved = torch.load(path) if path.exists() else {"model": model.state_dict(), "best": (99, 0, None)}
+    saved = (
+        torch.load(path) if path.exists() else {"model": model.state_dict(), "best": (99, 0, None)}
+    )
     model.load_state_dict(saved["model"])
     best, evaluated, sizes = saved["best"], [], []
-    site = tacit.torch.Site(model, optimizer, batch_size=14, steps=400, state=saved.get("site"), **options)
+    site = tacit.torch.Site(
+        model, optimizer, batch_size=14, steps=400, state=saved.get("site"), **options
+    )
     positions = itertools.count(2 * 7 * saved.get("step", 0), 2)
     get_batch = site.shard(lambda: next(positions) + torch.arange(2), accumulation_steps=7)
     rows = get_batch()
@@ -136,9 +198,18 @@ def train_with_counter(directory, sample_s=0.005, dies_at=None, stalls_at=None, 
         if step % 40 == 0:
             with site.shared_model(synchronize=True):
                 evaluated.append(step)
-                metric = site.agree(abs(step - 300) / 100 + os.getpid() * step % 7 / 1000)  # best at 280 or 320, by chance
+                # Best at 280 or 320, by chance.
+                metric = site.agree(abs(step - 300) / 100 + os.getpid() * step % 7 / 1000)
                 best = min(best, (metric, step, model.weight.tolist()))
-                torch.save({"model": model.state_dict(), "site": site.state_dict(), "best": best, "step": step}, path)
+                torch.save(
+                    {
+                        "model": model.state_dict(),
+                        "site": site.state_dict(),
+                        "best": best,
+                        "step": step,
+                    },
+                    path,
+                )
         if site.finished or step >= best[1] + 40 * patience > 280:
             break
         if step == dies_at and "site" not in saved:
@@ -153,28 +224,50 @@ def train_with_counter(directory, sample_s=0.005, dies_at=None, stalls_at=None, 
             sizes[-1], rows = sizes[-1] + len(rows), get_batch()
         optimizer.step()
     site.end()
-    return {"evaluated": evaluated, "sizes": sizes, "lr": optimizer.param_groups[0]["lr"], "best": best, "loss": loss_of().item()}
+    return {
+        "evaluated": evaluated,
+        "sizes": sizes,
+        "lr": optimizer.param_groups[0]["lr"],
+        "best": best,
+        "loss": loss_of().item(),
+    }
 
 
 @pytest.mark.parametrize("patience", [99, pytest.param(1, marks=pytest.mark.full)])
 def test_unequal_sites_miss_no_evaluation_and_select_one_model_despite_a_restart(cluster, patience):
     cluster.options |= {"patience": patience, "min_sites": 2}
-    sites = [cluster.add(name, program="site_division_test.train_with_counter", **options)
-             for name, options in {"a": {}, "b": {"dies_at": 130}, "c": {"sample_s": 0.015}}.items()]
+    sites = [
+        cluster.add(name, program="site_division_test.train_with_counter", **options)
+        for name, options in {"a": {}, "b": {"dies_at": 130}, "c": {"sample_s": 0.015}}.items()
+    ]
     assert sites[1].result() is None
     sites[1].start()
     fast, restarted, slow = results = results_of(cluster, sites)
     last = min(400, fast["best"][1] + 40 * patience)
-    assert fast["evaluated"] == list(range(0, last + 1, 40)) and slow["evaluated"][-8:] == fast["evaluated"][-8:]
+    assert (
+        fast["evaluated"] == list(range(0, last + 1, 40))
+        and slow["evaluated"][-8:] == fast["evaluated"][-8:]
+    )
     assert restarted["evaluated"][-3:] == fast["evaluated"][-3:]
-    assert all((one["best"], one["loss"], one["lr"]) == (fast["best"], fast["loss"], 1e-5 * (401 - last)) for one in results)
+    assert all(
+        (one["best"], one["loss"], one["lr"]) == (fast["best"], fast["loss"], 1e-5 * (401 - last))
+        for one in results
+    )
     assert [one["sizes"][-1] for one in results] == [6, 6, 2]
 
 
 @pytest.mark.full
 def test_a_stalled_site_is_replaced_and_then_skips_ahead(cluster):
-    sites = [cluster.add(name, program="site_division_test.train_with_counter", min_sites=2, stall_timeout_s=3, stalls_at=step)
-             for name, step in (("a", 50), ("b", None))]
+    sites = [
+        cluster.add(
+            name,
+            program="site_division_test.train_with_counter",
+            min_sites=2,
+            stall_timeout_s=3,
+            stalls_at=step,
+        )
+        for name, step in (("a", 50), ("b", None))
+    ]
     stalled, other = results_of(cluster, sites)
     assert len(stalled["sizes"]) < len(other["sizes"]) == 400 and stalled["loss"] == other["loss"]
     assert max(other["sizes"]) == 14 == stalled["sizes"][-1] + other["sizes"][-1]
@@ -184,20 +277,28 @@ def test_a_site_with_another_batch_is_refused_without_harming_the_job(cluster):
     first = cluster.add("a", program="site_division_test.train_on_loader", steps=200)
     wait_until(lambda: "the job keeps" in first.output, 60, cluster.describe)
     second = cluster.add("b", program="site_division_test.train_with_counter")
-    assert second.result() is None and "that of site a takes 200 steps of 8 samples" in second.output
+    assert (
+        second.result() is None and "that of site a takes 200 steps of 8 samples" in second.output
+    )
     assert sorted(results_of(cluster, [first])[0]["seen"]) == list(range(1600))
 
 
 def stop_on_plateau(directory, is_flat, steps, **options):
-    """Return the last learning rate and step. Ranks with a process group shard the optimizer's state."""
+    """Return the last learning rate and step.
+
+    Ranks with a process group shard the optimizer's state.
+    """
     from torch.distributed.optim import ZeroRedundancyOptimizer
+
     model, optimizer, _ = regression()
     if "RANK" in os.environ:
         torch.distributed.init_process_group("gloo")
         model = torch.nn.parallel.DistributedDataParallel(model)
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.001)
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
-    with tacit.torch.Site(model, optimizer, batch_size=4, steps=5000, scheduler=scheduler, min_sites=2, **options) as site:
+    with tacit.torch.Site(
+        model, optimizer, batch_size=4, steps=5000, scheduler=scheduler, min_sites=2, **options
+    ) as site:
         batches = site.shard({"inputs": torch.randn(4, 16)} for _ in itertools.count())
         while not site.finished and site.step < steps:
             optimizer.zero_grad()
@@ -212,24 +313,47 @@ def stop_on_plateau(directory, is_flat, steps, **options):
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_one_site_decides_on_a_plateau_and_any_can_end_the_job(cluster, ranks):
-    sites = [cluster.add(name, ranks, program="site_division_test.stop_on_plateau", is_flat=name == "a", steps=steps)
-             for name, steps in (("a", 5000), ("b", 40))]
+    sites = [
+        cluster.add(
+            name,
+            ranks,
+            program="site_division_test.stop_on_plateau",
+            is_flat=name == "a",
+            steps=steps,
+        )
+        for name, steps in (("a", 5000), ("b", 40))
+    ]
     first, second = results_of(cluster, sites)
-    assert first[:2] == second[:2] == sites[0].result()[-1][:2] and first[0] == 0.001 / 4 and 40 <= first[2] < 200
+    assert (
+        first[:2] == second[:2] == sites[0].result()[-1][:2]
+        and first[0] == 0.001 / 4
+        and 40 <= first[2] < 200
+    )
 
 
-@pytest.mark.parametrize(("options", "error"), [({}, "result of site.shard"), ({"accumulation_steps": 2}, "must accumulate")])
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [({}, "result of site.shard"), ({"accumulation_steps": 2}, "must accumulate")],
+)
 def test_a_script_that_ignores_the_division_fails_at_its_first_step(options, error):
     model, optimizer, _ = regression()
-    with pytest.raises(tacit.ConfigError, match=error), tacit.torch.Site(model, optimizer, batch_size=4, port=free_port()) as site:
+    with (
+        pytest.raises(tacit.ConfigError, match=error),
+        tacit.torch.Site(model, optimizer, batch_size=4, port=free_port()) as site,
+    ):
         site.shard(lambda: torch.zeros(2), **options)
         optimizer.step()
 
 
 def test_a_resumed_scheduler_stays_at_the_saved_step_although_the_model_is_ahead():
     model, optimizer, _ = regression()
-    scheduler, state = torch.optim.lr_scheduler.LinearLR(optimizer), {"samples": 12, "script_samples": 8}
-    with tacit.torch.Site(model, optimizer, batch_size=4, scheduler=scheduler, state=state, port=free_port()) as site:
+    scheduler, state = (
+        torch.optim.lr_scheduler.LinearLR(optimizer),
+        {"samples": 12, "script_samples": 8},
+    )
+    with tacit.torch.Site(
+        model, optimizer, batch_size=4, scheduler=scheduler, state=state, port=free_port()
+    ) as site:
         site.shard(lambda: torch.zeros(4))
         assert scheduler.last_epoch == site.step == 2
 
@@ -246,21 +370,51 @@ def test_a_loader_must_be_sharded_before_it_is_iterated():
 
 def test_local_sites_share_a_model_over_a_limited_link(tmp_path):
     script = pathlib.Path(__file__).parents[2] / "examples/sites/with_ddp.py"
-    begin, done = time.monotonic(), subprocess.run(
-        [job.PROGRAM, "launch", "--sites=2", "--mbit=0.1", "--", sys.executable, "-B", script, "--out=run-{site}"],
-        cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    begin, done = (
+        time.monotonic(),
+        subprocess.run(
+            [
+                job.PROGRAM,
+                "launch",
+                "--sites=2",
+                "--mbit=0.1",
+                "--",
+                sys.executable,
+                "-B",
+                script,
+                "--out=run-{site}",
+            ],
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=200,
+        ),
+    )
     assert done.returncode == 0, done.stderr
     first, second = (torch.load(tmp_path / f"run-{site}/checkpoint.pt")["model"] for site in (0, 1))
     assert all(torch.equal(first[name], second[name]) for name in first)
-    assert 0 < 8 * float(re.search(r"sent ([\d.]+) MB", done.stderr)[1]) < 0.1 * (time.monotonic() - begin)
+    assert (
+        0
+        < 8 * float(re.search(r"sent ([\d.]+) MB", done.stderr)[1])
+        < 0.1 * (time.monotonic() - begin)
+    )
 
 
 def step_from(directory, first_step, **options):
-    """Return the final weight, which only step 0 changes. That step waits until the other site is training."""
+    """Return the final weight, which only step 0 changes.
+
+    That step waits until the other site is training.
+    """
     weight, trains = torch.nn.Parameter(torch.zeros(64)), pathlib.Path(directory).parent / "trains"
     optimizer = torch.optim.SGD([weight], 0.1)
-    site = tacit.torch.Site(torch.nn.ParameterList([weight]), optimizer, batch_size=8, steps=200,
-                            state={"samples": 8 * first_step, "job_name": "job"}, **options)
+    site = tacit.torch.Site(
+        torch.nn.ParameterList([weight]),
+        optimizer,
+        batch_size=8,
+        steps=200,
+        state={"samples": 8 * first_step, "job_name": "job"},
+        **options,
+    )
     next_batch = site.shard(lambda: torch.ones(8))
     pathlib.Path(directory, "ready").touch()
     while not site.finished:
@@ -282,4 +436,6 @@ def step_from(directory, first_step, **options):
 def test_an_early_step_does_not_change_a_more_advanced_model(cluster):
     first = cluster.add("a", program="site_division_test.step_from", first_step=0)
     wait_until((first.directory / "ready").exists, 60, cluster.describe)
-    assert results_of(cluster, [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]) == [0, 0]
+    assert results_of(
+        cluster, [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]
+    ) == [0, 0]

@@ -34,12 +34,17 @@ def begin_fault(cluster, kind, site):
     else:
         stranger = cluster.sites["stranger"]
         rejections = stranger.output.count("has a different secret") if stranger.processes else 0
-        assert stranger.start().result() is None and stranger.output.count("has a different secret") > rejections, stranger.output
+        assert (
+            stranger.start().result() is None
+            and stranger.output.count("has a different secret") > rejections
+        ), stranger.output
     return lambda: None
 
 
 def begin_slow_join(cluster, site, generator):
-    """Restart a site behind a slow link, and return at a random time after it has contacted the job."""
+    """Restart a site behind a slow link, and return at a random time after it has contacted the
+    job.
+    """
     site.kill()
     time.sleep(generator.uniform(0, 2))
     site.bytes_per_s, sent = 8000, cluster.sent_bytes[site]
@@ -54,22 +59,31 @@ def saved_samples(site):
 
 def checkpoint_loss(site):
     """Return the loss of the shared model that a site has saved last."""
-    model = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 7))
+    model = torch.nn.Sequential(
+        torch.nn.Linear(32, 32), torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 7)
+    )
     model.load_state_dict(torch.load(site.directory / "checkpoint.pt")["model"])
     inputs = torch.randn(256, 32)
     return (model(inputs) - inputs[:, :7]).square().mean().item()
 
 
 def inject_faults(directory, seed, count, method="auto"):
-    """Run a job of two to four sites, of which up to three refuse connections. Return the number of faults by kind.
+    """Run a job of two to four sites, of which up to three refuse connections.
 
-    A quarter of the faults overlap with one on another site, and up to a third with a join. After each, all sites must train
-    together again, from a model that is at least as advanced as every checkpoint. Sites that have seen the same samples must have
-    identical models throughout.
+    Return the number of faults by kind.
+
+    A quarter of the faults overlap with one on another site, and up to a third with a join. After
+    each, all sites must train together again, from a model that is at least as advanced as every
+    checkpoint. Sites that have seen the same samples must have identical models throughout.
     """
     generator, counts = random.Random(seed), collections.Counter()
-    with Cluster(directory, method=method, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10) as cluster:
-        sites = [cluster.add(name, accepts=name in ("a" if seed % 2 else "ac")) for name in "abcd"[:2 + seed % 3]]
+    with Cluster(
+        directory, method=method, heartbeat_timeout_s=1.5, stall_timeout_s=10, save_every=10
+    ) as cluster:
+        sites = [
+            cluster.add(name, accepts=name in ("a" if seed % 2 else "ac"))
+            for name in "abcd"[: 2 + seed % 3]
+        ]
         cluster.add("stranger", start=False).secret = "77" * 32
         cluster.await_training(*sites)
         wait_until(lambda: sites[0].recent("loss")[-1]["loss"] < 0.2, 60, cluster.describe)
@@ -87,24 +101,42 @@ def inject_faults(directory, seed, count, method="auto"):
                 begin_slow_join(cluster, joiner, generator)
             if kinds[0] != "wrong secret":
                 counts["during joins"] += not joiner.recent("first_loss")
-                counts["in jobs with forwarding"] += len(kinds) * (sum(not site.accepts for site in sites) > 1)
-            print(f"{time.time():.1f}:", ", ".join(f"{kind} of {site.name}" for kind, site in zip(kinds, victims)), flush=True)
+                counts["in jobs with forwarding"] += len(kinds) * (
+                    sum(not site.accepts for site in sites) > 1
+                )
+            print(
+                f"{time.time():.1f}:",
+                ", ".join(f"{kind} of {site.name}" for kind, site in zip(kinds, victims)),
+                flush=True,
+            )
             for kind, site in zip(kinds, victims):
                 ends.append(begin_fault(cluster, kind, site))
-                time.sleep(generator.uniform(0, 4 if kind in ("kill", "stall", "partition") else 0.2))
+                time.sleep(
+                    generator.uniform(0, 4 if kind in ("kill", "stall", "partition") else 0.2)
+                )
             for end in ends:
                 end()
             joiner.bytes_per_s = None
             counts.update(kinds)
             saved = max(map(saved_samples, sites))
             cluster.await_training(*sites)
-            wait_until(lambda saved=saved: all(site.recent("samples")[-1]["samples"] > saved for site in sites), 5,
-                       cluster.describe)
+            wait_until(
+                lambda saved=saved: all(
+                    site.recent("samples")[-1]["samples"] > saved for site in sites
+                ),
+                5,
+                cluster.describe,
+            )
             for site in sites:
-                assert min(event["samples"] for event in site.recent("samples", since)) >= before[site], cluster.describe()
+                assert (
+                    min(event["samples"] for event in site.recent("samples", since)) >= before[site]
+                ), cluster.describe()
                 # Its own model includes a lookahead, which can overshoot for one round.
                 own_loss = statistics.median(event["loss"] for event in site.recent("loss")[-3:])
                 assert checkpoint_loss(site) < 0.4 and own_loss < 0.4, cluster.describe()
         cluster.finish(*sites)
-        return {**counts, "compared models": cluster.check_shared_models(),
-                "jobs started": sites[0].output.count("has started job")}
+        return {
+            **counts,
+            "compared models": cluster.check_shared_models(),
+            "jobs started": sites[0].output.count("has started job"),
+        }

@@ -1,4 +1,7 @@
-"""Site functions that use the integrations of tacit.integrations. They take the arguments of sites.train."""
+"""Site functions that use the integrations of tacit.integrations.
+
+They take the arguments of sites.train.
+"""
 
 import collections
 import itertools
@@ -16,13 +19,26 @@ from sites import wait_until
 
 def language_model():
     from transformers import GPT2Config, GPT2LMHeadModel
+
     torch.manual_seed(0)
-    return GPT2LMHeadModel(GPT2Config(vocab_size=384, n_positions=64, n_embd=32, n_layer=1, n_head=2, bos_token_id=1,
-                                      eos_token_id=1))
+    return GPT2LMHeadModel(
+        GPT2Config(
+            vocab_size=384,
+            n_positions=64,
+            n_embd=32,
+            n_layer=1,
+            n_head=2,
+            bos_token_id=1,
+            eos_token_id=1,
+        )
+    )
 
 
 def train_with_trainer(directory, trl=False, dies_at=None, **options):
-    """Train a language model. Return the trained samples, learning rates, number of collectives and evaluation losses."""
+    """Train a language model.
+
+    Return the trained samples, learning rates, number of collectives and evaluation losses.
+    """
     from transformers import ByT5Tokenizer, Trainer, TrainerCallback, TrainingArguments
 
     from tacit.integrations.transformers import SiteCallback
@@ -45,29 +61,58 @@ def train_with_trainer(directory, trl=False, dies_at=None, **options):
 
     data = [{"input_ids": [k // 64 + 3, k % 64 + 3, *range(100, 110)]} for k in range(2400)]
     model = language_model()
-    model.transformer.wte.register_forward_pre_hook(lambda layer, inputs: seen.extend(
-        (64 * (inputs[0][:, 0] - 3) + inputs[0][:, 1] - 3).tolist() if layer.training else ()))
-    common = {"num_train_epochs": 1, "per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "learning_rate": 0.01,
-              "save_steps": 4, "save_only_model": True, "report_to": "none", "use_cpu": True, "disable_tqdm": True}
-    callbacks = [SiteCallback(method=tacit.LocalSGD(period=8) if not trl else "auto", **options), Observer()]
+    model.transformer.wte.register_forward_pre_hook(
+        lambda layer, inputs: seen.extend(
+            (64 * (inputs[0][:, 0] - 3) + inputs[0][:, 1] - 3).tolist() if layer.training else ()
+        )
+    )
+    common = {
+        "num_train_epochs": 1,
+        "per_device_train_batch_size": 4,
+        "gradient_accumulation_steps": 2,
+        "learning_rate": 0.01,
+        "save_steps": 4,
+        "save_only_model": True,
+        "report_to": "none",
+        "use_cpu": True,
+        "disable_tqdm": True,
+    }
+    callbacks = [
+        SiteCallback(method=tacit.LocalSGD(period=8) if not trl else "auto", **options),
+        Observer(),
+    ]
     if trl:
         from datasets import Dataset
         from peft import LoraConfig
         from trl import SFTConfig, SFTTrainer
-        trainer = SFTTrainer(model, SFTConfig(directory, bf16=False, gradient_checkpointing=False, **common), callbacks=callbacks,
-                             train_dataset=Dataset.from_list(data), processing_class=ByT5Tokenizer(),
-                             peft_config=LoraConfig(r=4, target_modules=["c_attn"], task_type="CAUSAL_LM"))
+
+        trainer = SFTTrainer(
+            model,
+            SFTConfig(directory, bf16=False, gradient_checkpointing=False, **common),
+            callbacks=callbacks,
+            train_dataset=Dataset.from_list(data),
+            processing_class=ByT5Tokenizer(),
+            peft_config=LoraConfig(r=4, target_modules=["c_attn"], task_type="CAUSAL_LM"),
+        )
     else:
         labeled = [{**sample, "labels": sample["input_ids"]} for sample in data]
-        trainer = Trainer(model, TrainingArguments(directory, eval_strategy="steps", eval_steps=7, **common), train_dataset=labeled,
-                          eval_dataset=labeled[:8], callbacks=callbacks)
+        trainer = Trainer(
+            model,
+            TrainingArguments(directory, eval_strategy="steps", eval_steps=7, **common),
+            train_dataset=labeled,
+            eval_dataset=labeled[:8],
+            callbacks=callbacks,
+        )
     trainer.train()
     trainer.save_model()
     return {"seen": seen, "lrs": lrs, "collectives": collectives.total(), "losses": losses}
 
 
 def resume_trainer(directory, **options):
-    """Train half of an epoch without tacit, and resume as a site. Then stop a new run early, and resume one with larger batches."""
+    """Train half of an epoch without tacit, and resume as a site.
+
+    Then stop a new run early, and resume one with larger batches.
+    """
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
     from tacit.integrations.transformers import SiteCallback
@@ -82,10 +127,22 @@ def resume_trainer(directory, **options):
             control.should_training_stop = state.global_step == 50
 
     def train(callbacks, checkpoint=None, **changes):
-        arguments = {"num_train_epochs": 1, "per_device_train_batch_size": 4, "save_steps": 50, "report_to": "none",
-                     "train_sampling_strategy": "sequential", "use_cpu": True, "disable_tqdm": True} | changes
-        trainer = Trainer(Regression(1, 1), TrainingArguments(directory, **arguments), train_dataset=data, eval_dataset=data[:8],
-                          callbacks=callbacks)
+        arguments = {
+            "num_train_epochs": 1,
+            "per_device_train_batch_size": 4,
+            "save_steps": 50,
+            "report_to": "none",
+            "train_sampling_strategy": "sequential",
+            "use_cpu": True,
+            "disable_tqdm": True,
+        } | changes
+        trainer = Trainer(
+            Regression(1, 1),
+            TrainingArguments(directory, **arguments),
+            train_dataset=data,
+            eval_dataset=data[:8],
+            callbacks=callbacks,
+        )
         trainer.train(checkpoint)
 
     torch.set_num_threads(1)
@@ -93,16 +150,28 @@ def resume_trainer(directory, **options):
     train([Interruption()])
     train([SiteCallback(**options)], f"{directory}/checkpoint-50")
     result = {"seen": seen[:]}
-    train([EarlyStoppingCallback(1, 100), SiteCallback(**options)], num_train_epochs=5, eval_strategy="epoch",
-          save_strategy="epoch", load_best_model_at_end=True)
+    train(
+        [EarlyStoppingCallback(1, 100), SiteCallback(**options)],
+        num_train_epochs=5,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        load_best_model_at_end=True,
+    )
     result["epochs until the early stop"] = (len(seen) - len(result["seen"])) // 400
     train([Interruption(), SiteCallback(**options)])
-    train([SiteCallback(batch="grow", **options)], f"{directory}/checkpoint-50", gradient_accumulation_steps=2)
+    train(
+        [SiteCallback(batch="grow", **options)],
+        f"{directory}/checkpoint-50",
+        gradient_accumulation_steps=2,
+    )
     return result
 
 
 def train_with_lightning(directory, terminated_at=None, **options):
-    """Train on a stream that is the same on all sites, with a minimum number of steps. Return the final weights."""
+    """Train on a stream that is the same on all sites, with a minimum number of steps.
+
+    Return the final weights.
+    """
     import lightning
 
     from tacit.integrations.lightning import SiteCallback
@@ -122,9 +191,18 @@ def train_with_lightning(directory, terminated_at=None, **options):
             return torch.optim.SGD(self.parameters(), 0.01)
 
     torch.manual_seed(os.getpid())
-    model, batches = Regression(), iter(torch.randn(300, 2, 4, generator=torch.Generator().manual_seed(0)))
-    lightning.Trainer(min_steps=300, max_steps=300, logger=False, enable_checkpointing=False, enable_progress_bar=False,
-                      callbacks=[SiteCallback(batch_size=2, **options)]).fit(model, batches)
+    model, batches = (
+        Regression(),
+        iter(torch.randn(300, 2, 4, generator=torch.Generator().manual_seed(0))),
+    )
+    lightning.Trainer(
+        min_steps=300,
+        max_steps=300,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        callbacks=[SiteCallback(batch_size=2, **options)],
+    ).fit(model, batches)
     return model.layer.weight.tolist()
 
 
@@ -137,7 +215,10 @@ def terminate_lightning(directory, **options):
 
 
 def save_with_accelerate(directory, **options):
-    """Save on the main process alone, with a hook like that of diffusers. Return whether the hook got the shared model."""
+    """Save on the main process alone, with a hook like that of diffusers.
+
+    Return whether the hook got the shared model.
+    """
     from accelerate import Accelerator, InitProcessGroupKwargs
 
     from tacit.integrations.accelerate import prepare_site
@@ -145,10 +226,16 @@ def save_with_accelerate(directory, **options):
     torch.set_num_threads(1)
     accelerator = Accelerator(cpu=True, kwargs_handlers=[InitProcessGroupKwargs("gloo")])
     model, loader = torch.nn.Linear(8, 8), torch.utils.data.DataLoader(torch.randn(200, 8), 2)
-    model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01), loader)
+    model, optimizer, loader = accelerator.prepare(
+        model, torch.optim.AdamW(model.parameters(), 0.01), loader
+    )
     saved = []
-    accelerator.register_save_state_pre_hook(lambda models, weights, _: saved.append(weights.pop()["bias"].tolist()))
-    site = prepare_site(accelerator, model, optimizer, loader, method=tacit.LocalSGD(period=10**6), **options)
+    accelerator.register_save_state_pre_hook(
+        lambda models, weights, _: saved.append(weights.pop()["bias"].tolist())
+    )
+    site = prepare_site(
+        accelerator, model, optimizer, loader, method=tacit.LocalSGD(period=10**6), **options
+    )
     initial = model.module.bias.tolist()
     for inputs in loader:
         accelerator.backward(model(inputs).square().mean())
@@ -162,7 +249,10 @@ def save_with_accelerate(directory, **options):
 
 
 def train_with_trl(directory, kind, **options):
-    """Train on a stream with SFT, or on groups of four completions with GRPO. Return the samples, and the groups' sizes."""
+    """Train on a stream with SFT, or on groups of four completions with GRPO.
+
+    Return the samples, and the groups' sizes.
+    """
     from datasets import Dataset
     from transformers import ByT5Tokenizer
     from trl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
@@ -176,15 +266,38 @@ def train_with_trl(directory, kind, **options):
 
     torch.set_num_threads(1)
     seen, sizes, model = [], set(), language_model()
-    common = {"max_steps": 60, "per_device_train_batch_size": 4, "use_cpu": True, "bf16": False, "gradient_checkpointing": False,
-              "disable_tqdm": True, "report_to": "tensorboard"}
+    common = {
+        "max_steps": 60,
+        "per_device_train_batch_size": 4,
+        "use_cpu": True,
+        "bf16": False,
+        "gradient_checkpointing": False,
+        "disable_tqdm": True,
+        "report_to": "tensorboard",
+    }
     objects = {"processing_class": ByT5Tokenizer(), "callbacks": [SiteCallback(**options)]}
     if kind == "grpo":
-        arguments = GRPOConfig(directory, gradient_accumulation_steps=4, num_generations=4, max_completion_length=4, **common)
-        GRPOTrainer(model, reward, arguments, Dataset.from_list([{"prompt": str(k)} for k in range(240)]), **objects).train()
+        arguments = GRPOConfig(
+            directory,
+            gradient_accumulation_steps=4,
+            num_generations=4,
+            max_completion_length=4,
+            **common,
+        )
+        GRPOTrainer(
+            model,
+            reward,
+            arguments,
+            Dataset.from_list([{"prompt": str(k)} for k in range(240)]),
+            **objects,
+        ).train()
     else:
-        model.transformer.wte.register_forward_pre_hook(lambda _, inputs: seen.extend((inputs[0][:, 0] - 3).tolist()))
-        data = Dataset.from_list([{"input_ids": [k + 3, 5, 6]} for k in range(380)]).to_iterable_dataset()
+        model.transformer.wte.register_forward_pre_hook(
+            lambda _, inputs: seen.extend((inputs[0][:, 0] - 3).tolist())
+        )
+        data = Dataset.from_list(
+            [{"input_ids": [k + 3, 5, 6]} for k in range(380)]
+        ).to_iterable_dataset()
         SFTTrainer(model, SFTConfig(directory, **common), train_dataset=data, **objects).train()
     return {"seen": seen, "sizes": list(sizes)}
 
@@ -196,7 +309,10 @@ def await_turn(directory):
 
 
 def select_with_trainer(directory, **options):
-    """Stop early on a metric that differs between the sites. Return the evaluated steps, and the selected step and weights."""
+    """Stop early on a metric that differs between the sites.
+
+    Return the evaluated steps, and the selected step and weights.
+    """
     from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
     from tacit.integrations.transformers import SiteCallback
@@ -206,19 +322,39 @@ def select_with_trainer(directory, **options):
             time.sleep(0.01 * len(x))
             if trainer.state.global_step == 45:
                 pathlib.Path(directory, "../third-epoch").touch()
-            metric = torch.tensor(abs(trainer.state.epoch - (9.0 if directory.endswith("a") else 7.0)))
+            metric = torch.tensor(
+                abs(trainer.state.epoch - (9.0 if directory.endswith("a") else 7.0))
+            )
             return {"loss": super().forward(x).square().mean() if self.training else metric}
 
     torch.set_num_threads(1)
     data = [{"x": torch.randn(4), "labels": 0} for _ in range(158)]
-    arguments = TrainingArguments(directory, num_train_epochs=20, per_device_train_batch_size=4, gradient_accumulation_steps=2,
-                                  eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, use_cpu=True)
-    trainer = Trainer(Regression(4, 1), arguments, train_dataset=data, eval_dataset=data[:2],
-                      callbacks=[EarlyStoppingCallback(2), SiteCallback(**options)])
+    arguments = TrainingArguments(
+        directory,
+        num_train_epochs=20,
+        per_device_train_batch_size=4,
+        gradient_accumulation_steps=2,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        load_best_model_at_end=True,
+        use_cpu=True,
+    )
+    trainer = Trainer(
+        Regression(4, 1),
+        arguments,
+        train_dataset=data,
+        eval_dataset=data[:2],
+        callbacks=[EarlyStoppingCallback(2), SiteCallback(**options)],
+    )
     await_turn(directory)
     trainer.train()
-    return {"evaluated": [record["step"] for record in trainer.state.log_history if "eval_loss" in record],
-            "best": [trainer.state.best_global_step, trainer.model.weight.tolist()], "lr": trainer.optimizer.param_groups[0]["lr"]}
+    return {
+        "evaluated": [
+            record["step"] for record in trainer.state.log_history if "eval_loss" in record
+        ],
+        "best": [trainer.state.best_global_step, trainer.model.weight.tolist()],
+        "lr": trainer.optimizer.param_groups[0]["lr"],
+    }
 
 
 def select_with_lightning(directory, **options):
@@ -248,25 +384,50 @@ def select_with_lightning(directory, **options):
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
 
     torch.set_num_threads(1)
-    evaluated, data, checkpoint = [], torch.randn(158, 4), ModelCheckpoint(directory, monitor="metric")
-    trainer = lightning.Trainer(max_epochs=20, accumulate_grad_batches=2, num_sanity_val_steps=0, enable_progress_bar=False,
-                                callbacks=[EarlyStopping("metric", patience=2), checkpoint, SiteCallback(**options)])
+    evaluated, data, checkpoint = (
+        [],
+        torch.randn(158, 4),
+        ModelCheckpoint(directory, monitor="metric"),
+    )
+    trainer = lightning.Trainer(
+        max_epochs=20,
+        accumulate_grad_batches=2,
+        num_sanity_val_steps=0,
+        enable_progress_bar=False,
+        callbacks=[EarlyStopping("metric", patience=2), checkpoint, SiteCallback(**options)],
+    )
     await_turn(directory)
-    trainer.fit(Regression(), torch.utils.data.DataLoader(data, 4, num_workers=1, persistent_workers=True),
-                torch.utils.data.DataLoader(data[:2], 2))
+    trainer.fit(
+        Regression(),
+        torch.utils.data.DataLoader(data, 4, num_workers=1, persistent_workers=True),
+        torch.utils.data.DataLoader(data[:2], 2),
+    )
     best = torch.load(checkpoint.best_model_path, weights_only=False)
-    return {"evaluated": evaluated, "best": [best["global_step"], best["state_dict"]["layer.weight"].tolist()],
-            "lr": trainer.optimizers[0].param_groups[0]["lr"]}
+    return {
+        "evaluated": evaluated,
+        "best": [best["global_step"], best["state_dict"]["layer.weight"].tolist()],
+        "lr": trainer.optimizers[0].param_groups[0]["lr"],
+    }
 
 
 class Recorder(torch.nn.Linear):
-    """A model that records its micro-batches, and the gradient of each step. That of a mean loss is 1."""
+    """A model that records its micro-batches, and the gradient of each step.
+
+    That of a mean loss is 1.
+    """
 
     def __init__(self):
         super().__init__(1, 1, bias=False)
-        self.optimizer, self.record = torch.optim.SGD(self.parameters(), 0.01), {"batches": [], "gradients": []}
-        self.optimizer.register_step_post_hook(lambda *_: self.record["gradients"].append(self.weight.grad.item()))
-        self.loader = torch.utils.data.DataLoader(range(88 * int(os.environ.get("WORLD_SIZE", 1))), 4)
+        self.optimizer, self.record = (
+            torch.optim.SGD(self.parameters(), 0.01),
+            {"batches": [], "gradients": []},
+        )
+        self.optimizer.register_step_post_hook(
+            lambda *_: self.record["gradients"].append(self.weight.grad.item())
+        )
+        self.loader = torch.utils.data.DataLoader(
+            range(88 * int(os.environ.get("WORLD_SIZE", 1))), 4
+        )
 
     def forward(self, indices):
         time.sleep(0.05)
@@ -289,12 +450,25 @@ def accumulate_with_lightning(directory, **options):
 
     module = Module()
     module.model = Recorder()
-    lightning.Trainer(max_epochs=2, accumulate_grad_batches=4, devices=int(os.environ.get("WORLD_SIZE", 1)), accelerator="cpu",
-                      logger=False, callbacks=[SiteCallback(**options)]).fit(module, module.model.loader)
+    lightning.Trainer(
+        max_epochs=2,
+        accumulate_grad_batches=4,
+        devices=int(os.environ.get("WORLD_SIZE", 1)),
+        accelerator="cpu",
+        logger=False,
+        callbacks=[SiteCallback(**options)],
+    ).fit(module, module.model.loader)
     record, module.model = module.model.record, Recorder()
     if "RANK" not in os.environ:  # resume at the end of an epoch
-        trainer = lightning.Trainer(max_steps=14, accumulate_grad_batches=4, logger=False, callbacks=[SiteCallback(**options)])
-        trainer.fit(module, module.model.loader, ckpt_path=next(pathlib.Path("checkpoints").iterdir()))
+        trainer = lightning.Trainer(
+            max_steps=14,
+            accumulate_grad_batches=4,
+            logger=False,
+            callbacks=[SiteCallback(**options)],
+        )
+        trainer.fit(
+            module, module.model.loader, ckpt_path=next(pathlib.Path("checkpoints").iterdir())
+        )
         assert module.model.record["gradients"] == [1, 1]
     return record
 
@@ -306,10 +480,17 @@ def accumulate_with_accelerate(directory, **options):
     from tacit.integrations.accelerate import prepare_site
 
     handlers = [InitProcessGroupKwargs("gloo")] if "RANK" in os.environ else None
-    accelerator, recorder = Accelerator(cpu=True, gradient_accumulation_steps=4, kwargs_handlers=handlers), Recorder()
+    accelerator, recorder = (
+        Accelerator(cpu=True, gradient_accumulation_steps=4, kwargs_handlers=handlers),
+        Recorder(),
+    )
     model, optimizer, loader = accelerator.prepare(recorder, recorder.optimizer, recorder.loader)
     with prepare_site(accelerator, model, optimizer, loader, steps=12, **options):
-        for batch in (batch for epoch in (accelerator.skip_first_batches(loader, 0), loader) for batch in epoch):
+        for batch in (
+            batch
+            for epoch in (accelerator.skip_first_batches(loader, 0), loader)
+            for batch in epoch
+        ):
             with accelerator.accumulate(model):
                 accelerator.backward(model(batch))
                 optimizer.step()
@@ -326,8 +507,13 @@ def resume_accelerate(directory, accumulation, **options):
 
     seen = []
     for done, count in ((0, 8), (8, None)):
-        accelerator, recorder = Accelerator(cpu=True, gradient_accumulation_steps=accumulation), Recorder()
-        model, optimizer, loader = accelerator.prepare(recorder, recorder.optimizer, recorder.loader)
+        accelerator, recorder = (
+            Accelerator(cpu=True, gradient_accumulation_steps=accumulation),
+            Recorder(),
+        )
+        model, optimizer, loader = accelerator.prepare(
+            recorder, recorder.optimizer, recorder.loader
+        )
         if done:
             accelerator.load_state("saved")
         site = prepare_site(accelerator, model, optimizer, loader, **options)

@@ -35,8 +35,11 @@ def await_join(cluster, site):
     site.bytes_per_s = None
 
 
-@pytest.mark.parametrize("names, method", [("a", "auto"), ("ab", "auto"), ("ab", SPARSE)],
-                         ids=["one site", "two sites", "SparseLoCo"])
+@pytest.mark.parametrize(
+    "names, method",
+    [("a", "auto"), ("ab", "auto"), ("ab", SPARSE)],
+    ids=["one site", "two sites", "SparseLoCo"],
+)
 def test_the_shared_model_advances_during_a_download(cluster, names, method):
     cluster.options["method"] = method
     sites = start_job(cluster, names)
@@ -46,14 +49,20 @@ def test_the_shared_model_advances_during_a_download(cluster, names, method):
     await_join(cluster, new)
     assert cluster.sent_bytes[new] < 0.25 * MODEL_BYTES
     cluster.await_training(*sites, new)
-    events = [event for event in sites[0].recent("checksum", since) if len(event["sites"]) == len(names)]
+    events = [
+        event for event in sites[0].recent("checksum", since) if len(event["sites"]) == len(names)
+    ]
     assert sum(a["checksum"] != b["checksum"] for a, b in itertools.pairwise(events)) > 5
     results = cluster.finish(*sites, new)
     assert results[0]["samples"] >= 0.95 * 16 * sum(result["steps"] for result in results)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("period, is_background", [(100, True), (4, False)], ids=["rare rounds", "rounds outpace the download"])
+@pytest.mark.parametrize(
+    "period, is_background",
+    [(100, True), (4, False)],
+    ids=["rare rounds", "rounds outpace the download"],
+)
 def test_a_site_receives_the_outer_momentum(cluster, period, is_background):
     cluster.options["method"] = DILOCO.format(period)
     sites = start_job(cluster, "ab")
@@ -75,7 +84,9 @@ def test_a_site_learns_that_the_job_has_finished_during_its_download(cluster):
 
 
 def admit_without_transfer(cluster, first, site):
-    """Start a site in lockstep, which is admitted before it has the job's model, and hold up the transfer."""
+    """Start a site in lockstep, which is admitted before it has the job's model, and hold up the
+    transfer.
+    """
     first.bytes_per_s = MODEL_BYTES / 30
     site.start()
     wait_until(lambda: cluster.sent_bytes[site] > 0.1 * MODEL_BYTES, 60, cluster.describe)
@@ -113,7 +124,11 @@ def test_sites_that_await_the_model_do_not_evict_the_only_site_that_has_it(clust
     (first,) = start_job(cluster, "a")
     new = [admit_without_transfer(cluster, first, cluster.add(name, start=False)) for name in "bc"]
     first.is_cut_off = True
-    wait_until(lambda: any("before this site had received it" in site.output for site in new), 60, cluster.describe)
+    wait_until(
+        lambda: any("before this site had received it" in site.output for site in new),
+        60,
+        cluster.describe,
+    )
     first.is_cut_off, first.bytes_per_s = False, None
     cluster.await_training(first, *new)
     assert "dropped" not in first.output
@@ -132,7 +147,9 @@ def test_a_download_continues_after_its_source_is_killed(cluster):
     source.kill()
     count = len(remaining())
     await_join(cluster, new)
-    assert len(remaining()) > count and remaining() == sorted(remaining(), reverse=True), cluster.describe()
+    assert len(remaining()) > count and remaining() == sorted(remaining(), reverse=True), (
+        cluster.describe()
+    )
     assert "one machine" not in source.output
     cluster.await_training(*others, new)
     cluster.finish(*others, new)

@@ -18,7 +18,10 @@ from training import loss_of, make_model, make_optimizer, rank, recorded_warning
 
 
 def train_on_two_hosts(method, parallel):
-    """Return the gradient of the first step, the step counts and the final model. Ranks 0 and 1 share a host."""
+    """Return the gradient of the first step, the step counts and the final model.
+
+    Ranks 0 and 1 share a host.
+    """
     os.environ["GROUP_RANK"] = str(rank() // 2)
     if parallel:
         dist.init_process_group("gloo")
@@ -27,9 +30,15 @@ def train_on_two_hosts(method, parallel):
         model = torch.nn.parallel.DistributedDataParallel(module)
         model.forward = torch.autocast("cpu", enabled=False)(model.forward)
     elif parallel == "fsdp":
-        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("host", "gpu"))["gpu"])
+        fully_shard(
+            model,
+            mesh=dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("host", "gpu"))[
+                "gpu"
+            ],
+        )
     optimizer, gradients, steps = make_optimizer(model, "adam"), [], []
-    with tacit.torch.Site(module, optimizer, method, batch_size=8, steps=60) as site:  # frameworks hide the wrapper
+    # Frameworks hide the wrapper.
+    with tacit.torch.Site(module, optimizer, method, batch_size=8, steps=60) as site:
         while not site.finished:
             optimizer.zero_grad()
             loss_of(model, site.step).backward()
@@ -43,19 +52,38 @@ def train_on_two_hosts(method, parallel):
         return gradients[0], steps, values_of(model), float(loss_of(module, 0, size=256))
 
 
-@pytest.mark.parametrize(("method", "parallel"), [("auto", "ddp"), pytest.param("auto", "fsdp", marks=pytest.mark.fsdp),
-                                                  ("auto", None), ("gossip-pga", "ddp")])
+@pytest.mark.parametrize(
+    ("method", "parallel"),
+    [
+        ("auto", "ddp"),
+        pytest.param("auto", "fsdp", marks=pytest.mark.fsdp),
+        ("auto", None),
+        ("gossip-pga", "ddp"),
+    ],
+)
 def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, parallel):
-    gradients, steps, models, losses = zip(*job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel))
-    assert gradients[0] != gradients[2] and (gradients[0] == gradients[1] and gradients[2] == gradients[3]) == bool(parallel)
-    assert all(counts == list(range(1, 61)) for counts in steps) and models.count(models[0]) == 4 and max(losses) < 0.5
+    gradients, steps, models, losses = zip(
+        *job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel)
+    )
+    assert gradients[0] != gradients[2] and (
+        gradients[0] == gradients[1] and gradients[2] == gradients[3]
+    ) == bool(parallel)
+    assert (
+        all(counts == list(range(1, 61)) for counts in steps)
+        and models.count(models[0]) == 4
+        and max(losses) < 0.5
+    )
 
 
 def overflow_on_one_host(method, fused):
-    """Return the iterations of a loop in which one host has an overflow and a long pause, and the final model."""
+    """Return the iterations of a loop in which one host has an overflow and a long pause, and the
+    final model.
+    """
     model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
-    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1, scaler=scaler) as site:
+    with tacit.torch.Site(
+        model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1, scaler=scaler
+    ) as site:
         while not site.finished:
             is_bad = (rank(), iterations) == (1, 5)
             time.sleep(2.5 * (is_bad and fused))
@@ -70,15 +98,24 @@ def overflow_on_one_host(method, fused):
 
 @pytest.mark.parametrize(("method", "fused"), [("auto", False), ("a2sgd", False), ("a2sgd", True)])
 def test_the_hosts_count_the_same_steps_after_an_overflow(method, fused):
-    first, second = job.run("site_launch_test.overflow_on_one_host", 2, 60, method=method, fused=fused)
+    first, second = job.run(
+        "site_launch_test.overflow_on_one_host", 2, 60, method=method, fused=fused
+    )
     assert first == second and first[0] == 20 and torch.tensor(first[1]).isfinite().all()
 
 
 def resume_from_the_second_host(samples):
-    """Return the first step, the samples of a checkpoint before the first round, and the final model."""
+    """Return the first step, the samples of a checkpoint before the first round, and the final
+    model.
+    """
     model = make_model(seed=rank())
-    optimizer, state = make_optimizer(model), {"job_name": "run", "samples": samples} if rank() == 1 else None
-    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=1000), batch_size=8, steps=10, state=state) as site:
+    optimizer, state = (
+        make_optimizer(model),
+        {"job_name": "run", "samples": samples} if rank() == 1 else None,
+    )
+    with tacit.torch.Site(
+        model, optimizer, tacit.LocalSGD(period=1000), batch_size=8, steps=10, state=state
+    ) as site:
         first_step = site.step
         for _ in range(0 if site.finished else 3):
             time.sleep(0.1)
@@ -96,7 +133,10 @@ def test_a_launch_resumes_from_the_checkpoint_of_any_host(step):
 
 def warnings_about_collectives(interval):
     model = make_model()
-    with recorded_warnings() as messages, tacit.torch.Site(model, optimizer := make_optimizer(model), batch_size=8):
+    with (
+        recorded_warnings() as messages,
+        tacit.torch.Site(model, optimizer := make_optimizer(model), batch_size=8),
+    ):
         for step in range(20):
             if step % interval == 0:
                 dist.all_reduce(torch.ones(1))
@@ -105,7 +145,10 @@ def warnings_about_collectives(interval):
 
 
 def test_warns_if_the_script_communicates_between_hosts_in_every_step():
-    calls = [["site_launch_test.warnings_about_collectives", {"interval": interval}] for interval in (1, 5)]
+    calls = [
+        ["site_launch_test.warnings_about_collectives", {"interval": interval}]
+        for interval in (1, 5)
+    ]
     assert job.run_all(calls, 2) == [(1, 0), (0, 0)]
 
 
@@ -133,14 +176,35 @@ def test_a_host_does_not_run_far_ahead_of_the_others():
 def test_the_example_runs_unchanged_in_all_three_ways(cluster, way):
     script = [str(EXAMPLES / "with_ddp.py"), "--steps=400"]
     if way == "launcher":
-        torchrun = ["-m", "torch.distributed.run", "--nnodes=2", "--nproc_per_node=2", f"--master_port={free_port()}"]
+        torchrun = [
+            "-m",
+            "torch.distributed.run",
+            "--nnodes=2",
+            "--nproc_per_node=2",
+            f"--master_port={free_port()}",
+        ]
         unset = [f"-uTACIT_{name}" for name in ("SECRET", "SITE", "PORT", "JOIN", "ADVERTISE")]
-        commands = (["env", *unset, sys.executable, "-B", *torchrun, f"--node_rank={node}", *script] for node in range(2))
-        sites = [cluster.add(name, program=["-c", f"import os; os.execvp('env', {next(commands)})"]) for name in "ab"]
+        commands = (
+            ["env", *unset, sys.executable, "-B", *torchrun, f"--node_rank={node}", *script]
+            for node in range(2)
+        )
+        sites = [
+            cluster.add(name, program=["-c", f"import os; os.execvp('env', {next(commands)})"])
+            for name in "ab"
+        ]
     else:
         names = "ab" if way == "sites" else "a"
-        sites = [cluster.add(name, len(names), program=[*script, f"--min-sites={len(names)}"]) for name in names]
+        sites = [
+            cluster.add(name, len(names), program=[*script, f"--min-sites={len(names)}"])
+            for name in names
+        ]
     for output in results_of(cluster, sites):
         members, accuracy = re.findall(r"step 400, sites (.*): accuracy (.*)%", output)[-1]
-        assert len(members.split()) == len(sites) and float(accuracy) > 95 and "Traceback" not in output
-    assert are_equal(*(torch.load(site.directory / "trained/checkpoint.pt")["model"] for site in sites))
+        assert (
+            len(members.split()) == len(sites)
+            and float(accuracy) > 95
+            and "Traceback" not in output
+        )
+    assert are_equal(
+        *(torch.load(site.directory / "trained/checkpoint.pt")["model"] for site in sites)
+    )

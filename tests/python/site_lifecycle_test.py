@@ -27,11 +27,14 @@ def first_samples(site):
 
 def status_at(site):
     environment = os.environ | {"TACIT_SECRET": SECRET}
-    return subprocess.check_output([job.PROGRAM, "status", f"localhost:{site.port}"], text=True, env=environment)
+    return subprocess.check_output(
+        [job.PROGRAM, "status", f"localhost:{site.port}"], text=True, env=environment
+    )
 
 
 def regression(sharded=False):
     """Return a model, its optimizer and a function that trains for one step."""
+
     def step():
         inputs = torch.randn(8, 16)
         optimizer.zero_grad()
@@ -50,7 +53,9 @@ def regression(sharded=False):
 
 def save(site, model):
     with site.shared_model():
-        weight = model.weight.full_tensor() if hasattr(model.weight, "full_tensor") else model.weight
+        weight = (
+            model.weight.full_tensor() if hasattr(model.weight, "full_tensor") else model.weight
+        )
         return {"weight": weight.tolist(), "site": site.state_dict()}
 
 
@@ -63,17 +68,28 @@ def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model
     cluster.await_training(first, second)
     first.kill()
     wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
-    wait_until(lambda: "If a has failed, restart it" in status_at(second), 30, cluster.describe, interval_s=0.5)
+    wait_until(
+        lambda: "If a has failed, restart it" in status_at(second),
+        30,
+        cluster.describe,
+        interval_s=0.5,
+    )
     first.options |= {"save_every": 5, "step_s": 0.002}
     first.start()
     wait_until(lambda: first.recent("samples"), 30, cluster.describe)
-    assert first_samples(first) <= 5 * 16 and first.first_loss > 0.6 and first.job_name != second.job_name
+    assert (
+        first_samples(first) <= 5 * 16
+        and first.first_loss > 0.6
+        and first.job_name != second.job_name
+    )
     remedy = f"restart site a with TACIT_JOB_NAME={second.job_name}"
     wait_until(lambda: remedy in first.output and remedy in second.output, 30, cluster.describe)
     assert remedy in status_at(first)
 
     samples = second.recent("samples")[-1]["samples"]
-    wait_until(lambda: first.recent("samples")[-1]["samples"] > samples + 16 * 300, 60, cluster.describe)
+    wait_until(
+        lambda: first.recent("samples")[-1]["samples"] > samples + 16 * 300, 60, cluster.describe
+    )
     first.kill()
     first.variables = {"TACIT_JOB_NAME": second.job_name}
     second.is_cut_off = True
@@ -82,7 +98,8 @@ def test_an_accidental_restart_starts_a_new_job_and_the_survivor_keeps_its_model
     assert not first.recent("samples")
     second.is_cut_off = False
     cluster.await_training(first, second)
-    assert samples <= first_samples(first) < samples + 16 * 200  # the other job's checkpoint has seen more, but is ignored
+    # The other job's checkpoint has seen more, but is ignored.
+    assert samples <= first_samples(first) < samples + 16 * 200
     assert "its weights are replaced" in first.output
     cluster.finish(first, second)
 
@@ -109,9 +126,15 @@ def train_with_arguments(directory, arguments=(), earlier_sites=0, **options):
 
 def start_under_slurm(site, slurm_job, restarts, **options):
     site.kill()
-    site.program, site.options = "site_lifecycle_test.train_with_arguments", site.cluster.options | {"save_every": NEVER, **options}
-    site.variables = {"SLURM_JOB_ID": str(slurm_job), "SLURM_RESTART_COUNT": str(restarts),
-                      "TORCHELASTIC_ERROR_FILE": f"/tmp/{time.time()}/attempt_0/0/error.json"}
+    site.program, site.options = (
+        "site_lifecycle_test.train_with_arguments",
+        site.cluster.options | {"save_every": NEVER, **options},
+    )
+    site.variables = {
+        "SLURM_JOB_ID": str(slurm_job),
+        "SLURM_RESTART_COUNT": str(restarts),
+        "TORCHELASTIC_ERROR_FILE": f"/tmp/{time.time()}/attempt_0/0/error.json",
+    }
     return site.start()
 
 
@@ -128,7 +151,10 @@ def test_only_a_requeue_of_the_same_experiment_rejoins(cluster):
 
 def test_a_restart_that_torchrun_does_not_count_rejoins(cluster):
     first, second = cluster.add("a", start=False, save_every=NEVER), cluster.add("b", step_s=0.002)
-    first.variables = {"TORCHELASTIC_ERROR_FILE": "/tmp/run_x7/attempt_0/0/error.json", "TORCHELASTIC_RESTART_COUNT": "0"}
+    first.variables = {
+        "TORCHELASTIC_ERROR_FILE": "/tmp/run_x7/attempt_0/0/error.json",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+    }
     cluster.await_training(first.start(), second)
     first.kill()
     cluster.await_training(first.start(), second)
@@ -155,12 +181,32 @@ def test_a_requeue_during_a_partition_merges_with_its_job(cluster, is_dropped):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("launcher", [
-    [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", "--max-restarts=1", "--no-python"],
-    [job.PROGRAM, "launch", "-n", "1", "--max-restarts=1", "--"]], ids=["torchrun", "tacit"])
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--local_addr=127.0.0.1",
+            "--max-restarts=1",
+            "--no-python",
+        ],
+        [job.PROGRAM, "launch", "-n", "1", "--max-restarts=1", "--"],
+    ],
+    ids=["torchrun", "tacit"],
+)
 def test_a_launcher_restarts_the_first_site_into_its_job(cluster, launcher):
-    command = [*launcher, sys.executable, "-c", f"import sites; sites.train('.', save_every={NEVER})"]
-    first = cluster.add("a", start=False, program=["-c", f"import os; os.execvp({command[0]!r}, {command})"])
+    command = [
+        *launcher,
+        sys.executable,
+        "-c",
+        f"import sites; sites.train('.', save_every={NEVER})",
+    ]
+    first = cluster.add(
+        "a", start=False, program=["-c", f"import os; os.execvp({command[0]!r}, {command})"]
+    )
     first.variables = {"PYTHONPATH": os.pathsep.join(sys.path)}
     sites = [first.start(), cluster.add("b")]
     cluster.await_training(*sites)
@@ -173,14 +219,19 @@ def test_a_site_joins_although_its_first_address_has_another_secret(cluster):
     first, stranger = cluster.add("a"), cluster.add("stranger", start=False, join="")
     stranger.secret = "77" * 32
     cluster.await_training(stranger.start())
-    cluster.await_training(first, cluster.add("b", join=f"127.0.0.1:{stranger.proxy_port},127.0.0.1:{first.proxy_port}"))
+    cluster.await_training(
+        first,
+        cluster.add("b", join=f"127.0.0.1:{stranger.proxy_port},127.0.0.1:{first.proxy_port}"),
+    )
 
 
 def test_a_site_joins_although_its_first_address_has_another_job(cluster):
     first, other = cluster.add("a"), cluster.add("other", join="")
     for site in (other, first):
         cluster.await_training(site)
-    second = cluster.add("b", start=False, join=f"127.0.0.1:{other.proxy_port},127.0.0.1:{first.proxy_port}")
+    second = cluster.add(
+        "b", start=False, join=f"127.0.0.1:{other.proxy_port},127.0.0.1:{first.proxy_port}"
+    )
     second.variables = {"TACIT_JOB_NAME": first.job_name}
     cluster.await_training(first, second.start())
 
@@ -201,12 +252,16 @@ def join_slowly(directory, **options):
 
 @pytest.mark.parametrize("method", ["auto", pytest.param("local", marks=pytest.mark.full)])
 def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path, method):
-    with Cluster(tmp_path, method=method, stall_timeout_s=2, timeout_s=3, heartbeat_timeout_s=5) as cluster:
+    with Cluster(
+        tmp_path, method=method, stall_timeout_s=2, timeout_s=3, heartbeat_timeout_s=5
+    ) as cluster:
         first = cluster.add("a", program="site_lifecycle_test.join_slowly")
         first.bytes_per_s = 200_000
         wait_until(lambda: "has started" in first.output, 60, cluster.describe)
         second = cluster.add("b", program="site_lifecycle_test.join_slowly")
-        wait_until(lambda: "has joined a" in second.output or not first.is_running(), 60, cluster.describe)
+        wait_until(
+            lambda: "has joined a" in second.output or not first.is_running(), 60, cluster.describe
+        )
         first.bytes_per_s = None
         assert first.result() and first.result() == second.result(), cluster.describe()
         assert ("is taking long" in first.output) == (method == "local")
@@ -216,24 +271,36 @@ def join_with_checkpoint(directory, state, **options):
     """Join `join_slowly`. Return the job's samples, and whether the model is unchanged."""
     model = torch.nn.Linear(1000, 500)
     weight = torch.nn.init.ones_(model.weight).detach().clone()
-    with tacit.torch.Site(model, torch.optim.SGD(model.parameters()), batch_size=1, state=state, **options) as site:
+    with tacit.torch.Site(
+        model, torch.optim.SGD(model.parameters()), batch_size=1, state=state, **options
+    ) as site:
         return site.samples, torch.equal(model.weight, weight)
 
 
 def test_a_checkpoint_without_a_job_name_does_not_replace_the_model_of_a_job(cluster):
     cluster.add("a", program="site_lifecycle_test.join_slowly")
-    site = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", state={"samples": NEVER})
-    (samples, is_unchanged), = site.result()
+    site = cluster.add(
+        "b", program="site_lifecycle_test.join_with_checkpoint", state={"samples": NEVER}
+    )
+    ((samples, is_unchanged),) = site.result()
     assert samples < NEVER and not is_unchanged and "was not saved by a site" in site.output
 
 
 def interrupt_join(cluster, samples):
-    """Return a site from which the job's only other site has departed during the transfer of the model."""
+    """Return a site from which the job's only other site has departed during the transfer of the
+    model.
+    """
     cluster.options |= {"job_name": "run", "method": "local"}
-    first = cluster.add("a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000})
+    first = cluster.add(
+        "a", program="site_lifecycle_test.join_slowly", stall_timeout_s=2, state={"samples": 1000}
+    )
     first.bytes_per_s = 100_000
     wait_until(lambda: "has started" in first.output, 60, cluster.describe)
-    second = cluster.add("b", program="site_lifecycle_test.join_with_checkpoint", state={"job_name": "run", "samples": samples})
+    second = cluster.add(
+        "b",
+        program="site_lifecycle_test.join_with_checkpoint",
+        state={"job_name": "run", "samples": samples},
+    )
     wait_until(lambda: "is taking long" in first.output, 60, cluster.describe)
     first.send_signal(signal.SIGINT)
     assert first.result() is None
@@ -254,7 +321,9 @@ def test_a_site_reports_that_it_falls_back_to_its_checkpoint(cluster):
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_the_last_site_continues_after_all_others_have_left(cluster, names):
-    *others, last = sites = [cluster.add(name, accepts=name != names[-1], save_every=5) for name in names]
+    *others, last = sites = [
+        cluster.add(name, accepts=name != names[-1], save_every=5) for name in names
+    ]
     cluster.await_training(*sites)
     for _ in range(2):  # the second time, the last site is the coordinator
         for site in others:
@@ -269,7 +338,9 @@ def test_the_last_site_continues_after_all_others_have_left(cluster, names):
 
 
 def count_until_terminated(directory, last_step, **options):
-    """Return this rank's steps, and its exit code if it has received SIGTERM, or else the job's samples."""
+    """Return this rank's steps, and its exit code if it has received SIGTERM, or else the job's
+    samples.
+    """
     model, optimizer, step = regression("RANK" in os.environ)
     site, steps = tacit.torch.Site(model, optimizer, batch_size=1, **options), 0
     pathlib.Path(directory, "started").touch()
@@ -290,15 +361,22 @@ def count_until_terminated(directory, last_step, **options):
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
-    first, second = (cluster.add(name, count, program="site_lifecycle_test.count_until_terminated", last_step=last)
-                     for name, count, last in (("a", ranks, 40), ("b", 1, None)))
+    first, second = (
+        cluster.add(
+            name, count, program="site_lifecycle_test.count_until_terminated", last_step=last
+        )
+        for name, count, last in (("a", ranks, 40), ("b", 1, None))
+    )
     assert first.result() == ranks * [[40, 143]], cluster.describe()
-    (steps, samples), = second.result()
+    ((steps, samples),) = second.result()
     assert samples == steps + 40 * ranks
 
 
 def push_until_terminated(directory, index, terminated, count, preset, keys, save_s=0, **options):
-    """Increase one row of the weights by 1 in each step. The first sites receive SIGTERM in step 40, and have no later gradient."""
+    """Increase one row of the weights by 1 in each step.
+
+    The first sites receive SIGTERM in step 40, and have no later gradient.
+    """
     model = torch.nn.ParameterList([torch.ones(count, 1 << 16)])
     optimizer, steps = torch.optim.SGD(model.parameters(), 1), 0
     site = tacit.torch.Site(model, optimizer, tacit.Recipe(preset, **keys), batch_size=1, **options)
@@ -323,8 +401,13 @@ def push_until_terminated(directory, index, terminated, count, preset, keys, sav
 
 def terminate(cluster, preset, terminated=1, count=2, bytes_per_s=0, **keys):
     cluster.options |= {"preset": preset, "keys": keys, "terminated": terminated, "count": count}
-    sites = [cluster.add("abc"[index], program="site_lifecycle_test.push_until_terminated", index=index) for index in range(count)]
-    wait_until(lambda: all((site.directory / "started").exists() for site in sites), 60, cluster.describe)
+    sites = [
+        cluster.add("abc"[index], program="site_lifecycle_test.push_until_terminated", index=index)
+        for index in range(count)
+    ]
+    wait_until(
+        lambda: all((site.directory / "started").exists() for site in sites), 60, cluster.describe
+    )
     sites[0].bytes_per_s = bytes_per_s
     cluster.sent_bytes.clear()
     (cluster.directory / "go").touch()
@@ -334,15 +417,24 @@ def terminate(cluster, preset, terminated=1, count=2, bytes_per_s=0, **keys):
 
 def test_a_terminated_site_ends_a_long_period_with_one_round(cluster):
     first, second = terminate(cluster, "diloco", bytes_per_s=500_000, schedule="every(5000)")
-    assert first["steps"] == 40 and second["samples"] == second["steps"] + 40 and min(second["changes"]) > 0
+    assert (
+        first["steps"] == 40
+        and second["samples"] == second["steps"] + 40
+        and min(second["changes"]) > 0
+    )
     assert cluster.sent_bytes[cluster.sites["b"]] < 1.2 * 4 * 2**17
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("preset", "terminated", "count"), [("sparseloco", 1, 3), ("local", 2, 3), ("auto", 1, 2)])
+@pytest.mark.parametrize(
+    ("preset", "terminated", "count"), [("sparseloco", 1, 3), ("local", 2, 3), ("auto", 1, 2)]
+)
 def test_the_steps_of_terminated_sites_reach_the_others(cluster, preset, terminated, count):
     results = terminate(cluster, preset, terminated, count, schedule="every(5000)")
-    assert results[-1]["samples"] == sum(result["steps"] for result in results) and min(results[-1]["changes"]) > 0
+    assert (
+        results[-1]["samples"] == sum(result["steps"] for result in results)
+        and min(results[-1]["changes"]) > 0
+    )
     assert "may be lost" not in cluster.describe()
 
 
@@ -353,14 +445,23 @@ def test_a_terminated_site_on_its_own_can_save_all_its_steps(cluster):
 
 @pytest.mark.full
 def test_a_last_round_that_takes_too_long_costs_the_other_site_no_steps(cluster):
-    cluster.options |= {"streams": 1, "heartbeat_timeout_s": 30, "save_s": 4}  # until after the grace period
+    # Until after the grace period.
+    cluster.options |= {"streams": 1, "heartbeat_timeout_s": 30, "save_s": 4}
     _, second = terminate(cluster, "local", bytes_per_s=10_000, schedule="every(5000)")
     assert second["changes"] == [0, second["steps"]] and "may be lost" in cluster.sites["a"].output
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("preset", "keys"), [("local", {"schedule": "every(70)"}), ("local", {"topology": "ring"}),
-                                              ("local", {"schedule": "every(35)", "delay": 34}), ("parallel", {})], ids=str)
+@pytest.mark.parametrize(
+    ("preset", "keys"),
+    [
+        ("local", {"schedule": "every(70)"}),
+        ("local", {"topology": "ring"}),
+        ("local", {"schedule": "every(35)", "delay": 34}),
+        ("parallel", {}),
+    ],
+    ids=str,
+)
 def test_a_terminated_site_in_lockstep_trains_until_its_steps_are_averaged(cluster, preset, keys):
     cluster.options["lockstep"] = True
     _, second = terminate(cluster, preset, **keys)
@@ -368,21 +469,29 @@ def test_a_terminated_site_in_lockstep_trains_until_its_steps_are_averaged(clust
 
 
 def save_after_error(directory, sharded, **options):
-    """Train until an error. Return its type, the shared model after it, and the last one that was saved before it."""
+    """Train until an error.
+
+    Return its type, the shared model after it, and the last one that was saved before it.
+    """
     pathlib.Path(directory, f"{os.environ.get('RANK', 0)}.pid").write_text(str(os.getpid()))
     model, optimizer, step = regression(sharded)
     try:
         with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
             while True:
                 step()
-                if error_of(before := save(site, model)) < 0.05 and len(site.sites) >= options.get("min_sites", 2):
+                if error_of(before := save(site, model)) < 0.05 and len(site.sites) >= options.get(
+                    "min_sites", 2
+                ):
                     pathlib.Path(directory, "trained").touch()
     except tacit.Error as error:
         torch.nn.init.zeros_(model.weight)
         return type(error).__name__, before, save(site, model)
 
 
-@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("local", 1), pytest.param("auto", 2, marks=pytest.mark.fsdp)])
+@pytest.mark.parametrize(
+    ("method", "ranks"),
+    [("auto", 1), ("local", 1), pytest.param("auto", 2, marks=pytest.mark.fsdp)],
+)
 def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
     options = {"program": "site_lifecycle_test.save_after_error", "method": method}
     first = cluster.add("a", sharded=False, **options)
@@ -398,11 +507,16 @@ def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
 @pytest.mark.full
 def test_sites_can_save_the_model_after_losing_the_only_reachable_one(cluster):
     cluster.options |= {"method": "auto", "sharded": False, "min_sites": 4, "timeout_s": 15}
-    first, *others = (cluster.add(name, accepts=name == "a", program="site_lifecycle_test.save_after_error") for name in "abcd")
-    wait_until(lambda: all((site.directory / "trained").exists() for site in others), 60, cluster.describe)
+    first, *others = (
+        cluster.add(name, accepts=name == "a", program="site_lifecycle_test.save_after_error")
+        for name in "abcd"
+    )
+    wait_until(
+        lambda: all((site.directory / "trained").exists() for site in others), 60, cluster.describe
+    )
     first.kill()
     for site in others:
-        (error, _, saved), = site.result()
+        ((error, _, saved),) = site.result()
         assert error == "TimeoutError" and error_of(saved) < 0.1 and "not a majority" in site.output
 
 
@@ -443,7 +557,9 @@ def train_past_the_end(directory, late_steps, resumed=None, **options):
     model, optimizer, step = regression()
     if resumed:
         model.load_state_dict({"weight": torch.tensor(resumed["weight"])})
-    with tacit.torch.Site(model, optimizer, batch_size=8, state=resumed and resumed["site"], min_sites=2, **options) as site:
+    with tacit.torch.Site(
+        model, optimizer, batch_size=8, state=resumed and resumed["site"], min_sites=2, **options
+    ) as site:
         while not site.finished:
             step()
         last_step = site.step
@@ -457,11 +573,20 @@ def train_past_the_end(directory, late_steps, resumed=None, **options):
 
 
 def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
-    first, second = sites = [cluster.add(name, program="site_lifecycle_test.train_past_the_end", steps=151, late_steps=late_steps)
-                             for name, late_steps in (("a", 0), ("b", 100))]
+    first, second = sites = [
+        cluster.add(
+            name, program="site_lifecycle_test.train_past_the_end", steps=151, late_steps=late_steps
+        )
+        for name, late_steps in (("a", 0), ("b", 100))
+    ]
     assert first.result() and second.result(), cluster.describe()
-    final, = first.result()
-    assert error_of(final) < 0.3 and final["last step"] == 151 and second.result() == [final] and final["is kept"]
+    (final,) = first.result()
+    assert (
+        error_of(final) < 0.3
+        and final["last step"] == 151
+        and second.result() == [final]
+        and final["is kept"]
+    )
     for report in ("are undone (1 so far)", "are undone (100 so far)", "change only its own model"):
         assert report in second.output and report not in first.output
 
@@ -471,7 +596,7 @@ def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
     for site in sites:
         site.options |= {"resumed": final, "steps": 400, "late_steps": 0}
         site.start()
-    resumed, = first.result()
+    (resumed,) = first.result()
     assert second.result() == [resumed] and resumed["site"]["samples"] >= 400 * 8
     assert resumed["weight"] != final["weight"] and error_of(resumed) < 0.3
 
@@ -480,7 +605,12 @@ def test_a_finished_job_is_final_and_resumes_with_more_steps(cluster):
 def test_a_non_finite_update_is_an_error_only_without_the_guard(guard):
     model, optimizer, step = regression()
     outcome = contextlib.nullcontext() if guard else pytest.raises(tacit.Error, match="not finite")
-    with outcome, tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=1), batch_size=8, port=free_port(), guard=guard) as site:
+    with (
+        outcome,
+        tacit.torch.Site(
+            model, optimizer, tacit.LocalSGD(period=1), batch_size=8, port=free_port(), guard=guard
+        ) as site,
+    ):
         for _ in range(30):
             step()
         optimizer.param_groups[0]["lr"] = torch.nan

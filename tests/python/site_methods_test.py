@@ -22,22 +22,50 @@ sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from key import Key
 
 STEPS, LR, MOMENTUM, START = 48, 0.02, 0.5, 3.0
-SHAPES = [(301, 200), (37,), (50, 9, 200), (1, 333)]  # three chunks of the sparse codec; the simulator has no padding
+# Three chunks of the sparse codec; the simulator has no padding.
+SHAPES = [(301, 200), (37,), (50, 9, 200), (1, 333)]
 SIZE = sum(int(np.prod(shape)) for shape in SHAPES)
-PAPERS = {"gossip-pga": {}, "gossip-aga": {"schedule": "aga(warmup=8)"}, "lupa": {"schedule": "lupa(initial_period=4)"},
-          "adpsgd": {"schedule": "variance(initial_period=2, first_epoch=0)"}, "a2sgd": {}}
-OTHERS = {"parallel": {}, "local": {}, "diloco": {"schedule": "every(8)"}, "streaming-diloco": {"schedule": "every(8)", "delay": 1},
-          "osgp": {}, "sgp-push": {}, "tracking": {}, "post-local": {}}
-LAYOUTS = {"replicated": None, "rows": lambda shape: Shard(0), "columns": lambda shape: Shard(1) if shape[1:] else Replicate()}
+PAPERS = {
+    "gossip-pga": {},
+    "gossip-aga": {"schedule": "aga(warmup=8)"},
+    "lupa": {"schedule": "lupa(initial_period=4)"},
+    "adpsgd": {"schedule": "variance(initial_period=2, first_epoch=0)"},
+    "a2sgd": {},
+}
+OTHERS = {
+    "parallel": {},
+    "local": {},
+    "diloco": {"schedule": "every(8)"},
+    "streaming-diloco": {"schedule": "every(8)", "delay": 1},
+    "osgp": {},
+    "sgp-push": {},
+    "tracking": {},
+    "post-local": {},
+}
+LAYOUTS = {
+    "replicated": None,
+    "rows": lambda shape: Shard(0),
+    "columns": lambda shape: Shard(1) if shape[1:] else Replicate(),
+}
 
 
 def fit_quadratic(directory, index, recipe, layout="replicated", shapes=SHAPES, **options):
-    """Train like a node of the simulator's `quadratic` task. Save the model, and return the losses and the job's last step."""
+    """Train like a node of the simulator's `quadratic` task.
+
+    Save the model, and return the losses and the job's last step.
+    """
+
     def distribute(tensor):
-        return distribute_tensor(tensor, mesh, [LAYOUTS[layout](tensor.shape)]) if LAYOUTS[layout] else tensor
+        return (
+            distribute_tensor(tensor, mesh, [LAYOUTS[layout](tensor.shape)])
+            if LAYOUTS[layout]
+            else tensor
+        )
 
     def flat():
-        return torch.cat([(p.full_tensor() if LAYOUTS[layout] else p).detach().flatten() for p in model])
+        return torch.cat(
+            [(p.full_tensor() if LAYOUTS[layout] else p).detach().flatten() for p in model]
+        )
 
     if ranks := int(os.environ.get("WORLD_SIZE", 0)):
         dist.init_process_group("gloo")
@@ -45,10 +73,21 @@ def fit_quadratic(directory, index, recipe, layout="replicated", shapes=SHAPES, 
     torch.set_num_threads(1)
     center = torch.from_numpy(Key(0).at("data").at(index).normal(np.arange(SIZE))).float()
     model = torch.nn.ParameterList(distribute(torch.full(shape, START)) for shape in shapes)
-    centers = [distribute(part.view(p.shape)) for part, p in zip(center.split([p.numel() for p in model]), model)]
+    centers = [
+        distribute(part.view(p.shape))
+        for part, p in zip(center.split([p.numel() for p in model]), model)
+    ]
     optimizer, losses = torch.optim.SGD(model.parameters(), LR, MOMENTUM), []
-    with tacit.torch.Site(model, optimizer, tacit.Recipe(**recipe), batch_size=6 // (ranks or 1), steps=3 * STEPS, min_sites=3,
-                          lockstep=True, **options) as site:
+    with tacit.torch.Site(
+        model,
+        optimizer,
+        tacit.Recipe(**recipe),
+        batch_size=6 // (ranks or 1),
+        steps=3 * STEPS,
+        min_sites=3,
+        lockstep=True,
+        **options,
+    ) as site:
         for _ in range(STEPS):
             for parameter, target in zip(model, centers):
                 parameter.grad = parameter.detach() - target
@@ -61,33 +100,73 @@ def fit_quadratic(directory, index, recipe, layout="replicated", shapes=SHAPES, 
 
 def simulate(directory, base, **keys):
     """Return the final model, and the mean loss of the nodes' own models in each step."""
-    safetensors.torch.save_file({"x": torch.full((SIZE,), START)}, directory / "initial.safetensors")
-    subprocess.run([job.PROGRAM, "run", f"--method={base}", *(f"--{key.replace('_', '-')}={value}" for key, value in keys.items()),
-                    f"--task=quadratic(dim={SIZE})", f"--inner=sgd(lr={LR}, momentum={MOMENTUM}, nesterov=false)", "--nodes=3",
-                    f"--steps={STEPS}", "--log-every=1", "--init=initial.safetensors", "--out=run"], cwd=directory, check=True)
+    safetensors.torch.save_file(
+        {"x": torch.full((SIZE,), START)}, directory / "initial.safetensors"
+    )
+    subprocess.run(
+        [
+            job.PROGRAM,
+            "run",
+            f"--method={base}",
+            *(f"--{key.replace('_', '-')}={value}" for key, value in keys.items()),
+            f"--task=quadratic(dim={SIZE})",
+            f"--inner=sgd(lr={LR}, momentum={MOMENTUM}, nesterov=false)",
+            "--nodes=3",
+            f"--steps={STEPS}",
+            "--log-every=1",
+            "--init=initial.safetensors",
+            "--out=run",
+        ],
+        cwd=directory,
+        check=True,
+    )
     records = map(json.loads, (directory / "run/run.jsonl").read_text().splitlines())
-    losses = [record["train/loss"] for record in records if record["type"] == "metrics" and record["step"] > 0]
+    losses = [
+        record["train/loss"]
+        for record in records
+        if record["type"] == "metrics" and record["step"] > 0
+    ]
     return safetensors.torch.load_file(directory / "run/model.safetensors")["x"].flatten(), losses
 
 
 def train_sites(cluster, recipe, options):
     """Like `simulate`. The sites join one by one, because a topology depends on their order."""
     for index, extra in enumerate(options):
-        site = cluster.add("abc"[index], program="site_methods_test.fit_quadratic", index=index, recipe=recipe, **extra)
-        wait_until(lambda site=site: "at sample 0" in site.output or not site.is_running(), 60, cluster.describe)
+        site = cluster.add(
+            "abc"[index],
+            program="site_methods_test.fit_quadratic",
+            index=index,
+            recipe=recipe,
+            **extra,
+        )
+        wait_until(
+            lambda site=site: "at sample 0" in site.output or not site.is_running(),
+            60,
+            cluster.describe,
+        )
     results = [site.result() for site in cluster.sites.values()]
     assert all(results), cluster.describe()
     first, *others = map(torch.load, cluster.directory.glob("*/model-*.pt"))
-    assert all(torch.equal(first, other) for other in others) and {ranks[0][1] for ranks in results} == {3 * STEPS}
+    assert all(torch.equal(first, other) for other in others) and {
+        ranks[0][1] for ranks in results
+    } == {3 * STEPS}
     return first, np.mean([ranks[0][0] for ranks in results], 0).tolist()
 
 
-@pytest.mark.parametrize("method", [*PAPERS, *(pytest.param(name, marks=pytest.mark.full) for name in OTHERS)])
+@pytest.mark.parametrize(
+    "method", [*PAPERS, *(pytest.param(name, marks=pytest.mark.full) for name in OTHERS)]
+)
 def test_three_sites_match_the_simulator(cluster, method):
     recipe = {"base": method, **(PAPERS | OTHERS)[method]}
-    options = {"a2sgd": [{}, {"ranks": 2, "layout": "rows"}, {"ranks": 2}],
-               "streaming-diloco": [{"shapes": [[SIZE]]}] * 3}.get(method, [{}] * 3)  # fragments depend on the shapes
-    (expected, expected_losses), (model, losses) = simulate(cluster.directory, **recipe), train_sites(cluster, recipe, options)
+    options = {
+        "a2sgd": [{}, {"ranks": 2, "layout": "rows"}, {"ranks": 2}],
+        # Fragments depend on the shapes.
+        "streaming-diloco": [{"shapes": [[SIZE]]}] * 3,
+    }.get(method, [{}] * 3)
+    (expected, expected_losses), (model, losses) = (
+        simulate(cluster.directory, **recipe),
+        train_sites(cluster, recipe, options),
+    )
     assert losses == pytest.approx(expected_losses, rel=1e-5)
     assert (model - expected).norm() < 1e-4 * expected.norm()
 
@@ -95,19 +174,46 @@ def test_three_sites_match_the_simulator(cluster, method):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_sharded_state_follows_the_update_rule_of_the_simulator(cluster, layout):
     """The plans change the slices of the message, and so the chunks that each rank owns."""
-    plans = [(0, 2, 0.5, True, False), (12, 2, 1, True, True), (24, 1, 4, False, False), (32, 2, 0.25, True, False)]
-    (cluster.directory / "plans.jsonl").write_text("".join(
-        json.dumps({"type": "period", **dict(zip(("step", "to", "bits", "overlaps", "scatters"), plan))}) + "\n" for plan in plans))
+    plans = [
+        (0, 2, 0.5, True, False),
+        (12, 2, 1, True, True),
+        (24, 1, 4, False, False),
+        (32, 2, 0.25, True, False),
+    ]
+    (cluster.directory / "plans.jsonl").write_text(
+        "".join(
+            json.dumps(
+                {
+                    "type": "period",
+                    **dict(zip(("step", "to", "bits", "overlaps", "scatters"), plan)),
+                }
+            )
+            + "\n"
+            for plan in plans
+        )
+    )
     recipe = {"base": "auto", "schedule": f'auto(replay="{cluster.directory / "plans.jsonl"}")'}
-    options = ({"ranks": 2, "layout": layout}, {}, {"ranks": 3, "layout": layout, "state_location": "device"})
-    (_, expected), (_, losses) = simulate(cluster.directory, **recipe), train_sites(cluster, recipe, options)
+    options = (
+        {"ranks": 2, "layout": layout},
+        {},
+        {"ranks": 3, "layout": layout, "state_location": "device"},
+    )
+    (_, expected), (_, losses) = (
+        simulate(cluster.directory, **recipe),
+        train_sites(cluster, recipe, options),
+    )
     assert losses == pytest.approx(expected, rel=2e-4)  # rounding changes which elements are sent
 
 
-@pytest.mark.parametrize("method", [*PAPERS, pytest.param("streaming-diloco", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "method", [*PAPERS, pytest.param("streaming-diloco", marks=pytest.mark.full)]
+)
 def test_sites_in_lockstep_survive_a_kill_and_a_rejoin(cluster, method):
     cluster.options["record_every"] = 1  # including the step whose round is aborted
-    *others, third = sites = [cluster.add(name, method=method, steps=10**5, step_s=0.003, one_cycle=False) for name in "abc"]
+    *others, third = sites = [
+        cluster.add(name, method=method, steps=10**5, step_s=0.003, one_cycle=False)
+        for name in "abc"
+    ]
     cluster.await_training(*sites)
     third.kill()
     (third.directory / "checkpoint.pt").unlink(missing_ok=True)
@@ -133,7 +239,9 @@ def test_a_stalled_site_leaves_a_job_in_lockstep_and_returns(cluster):
 def pause_together(directory, **options):
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
-    with tacit.torch.Site(model, optimizer, "gossip-pga", batch_size=1, min_sites=2, stall_timeout_s=2, **options) as site:
+    with tacit.torch.Site(
+        model, optimizer, "gossip-pga", batch_size=1, min_sites=2, stall_timeout_s=2, **options
+    ) as site:
         for seconds in (0, 5, 0):
             time.sleep(seconds)
             optimizer.step()
@@ -142,11 +250,14 @@ def pause_together(directory, **options):
 
 def test_sites_in_lockstep_may_all_evaluate_for_long(cluster):
     sites = [cluster.add(name, program="site_methods_test.pause_together") for name in "ab"]
-    assert all(site.result() == [6] and "dropped" not in site.output for site in sites), cluster.describe()
+    assert all(site.result() == [6] and "dropped" not in site.output for site in sites), (
+        cluster.describe()
+    )
 
 
 def use_a_parameter_once(directory, shard_dim, **options):
     """Return the weights, before end(), of a parameter that has a gradient only in the first step."""
+
     def full(value):
         tensor = torch.full((2, 2), value)
         return tensor if shard_dim is None else distribute_tensor(tensor, mesh, [Shard(shard_dim)])
@@ -166,8 +277,10 @@ def use_a_parameter_once(directory, shard_dim, **options):
 
 @pytest.mark.parametrize("shard_dim", [0, 1])
 def test_sharded_and_plain_sites_both_skip_an_unused_parameter(cluster, shard_dim):
-    sites = [cluster.add(name, ranks, program="site_methods_test.use_a_parameter_once", shard_dim=dim)
-             for name, ranks, dim in (("a", 1, None), ("b", 2, shard_dim))]
+    sites = [
+        cluster.add(name, ranks, program="site_methods_test.use_a_parameter_once", shard_dim=dim)
+        for name, ranks, dim in (("a", 1, None), ("b", 2, shard_dim))
+    ]
     assert [site.result()[0] for site in sites] == [pytest.approx([0.75] * 4)] * 2
 
 
@@ -175,6 +288,9 @@ def test_a_method_that_adapts_to_the_loss_takes_it_from_a_closure_or_asks_for_it
     model = torch.nn.Linear(2, 2)
     optimizer, calls = torch.optim.SGD(model.parameters()), []
     with tacit.torch.Site(model, optimizer, tacit.LUPA(), batch_size=1, port=free_port()) as site:
-        assert optimizer.step(lambda: calls.append(None) or 1.5) == 1.5 and len(calls) == site.step == 1
+        assert (
+            optimizer.step(lambda: calls.append(None) or 1.5) == 1.5
+            and len(calls) == site.step == 1
+        )
         with pytest.raises(tacit.ConfigError, match="report_loss"):
             optimizer.step()

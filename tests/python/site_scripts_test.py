@@ -19,21 +19,30 @@ def lone_site(model, optimizer, *method, **options):
 
 
 def values_of(model):
-    return torch.cat([value.flatten() for value in model.state_dict().values() if value.is_floating_point()]).tolist()
+    return torch.cat(
+        [value.flatten() for value in model.state_dict().values() if value.is_floating_point()]
+    ).tolist()
 
 
 def normalized_model():
-    return torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    return torch.nn.Sequential(
+        torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
+    )
 
 
 def train_on_bad_batches(directory, bad_steps, skips, **options):
-    """Return the shared model right after each bad batch, and the final one. The script may skip such steps, like GradScaler."""
+    """Return the shared model right after each bad batch, and the final one.
+
+    The script may skip such steps, like GradScaler.
+    """
     model, saved = normalized_model(), []
     optimizer = torch.optim.AdamW(model.parameters())
     with tacit.torch.Site(model, optimizer, batch_size=4, min_sites=2, **options) as site:
         for step in range(40):
             optimizer.zero_grad()
-            model(torch.randn(4, 8) * (torch.nan if step in bad_steps else 1)).square().mean().backward()
+            model(
+                torch.randn(4, 8) * (torch.nan if step in bad_steps else 1)
+            ).square().mean().backward()
             time.sleep(0.01)
             if not (skips and step in bad_steps):
                 optimizer.step()
@@ -45,19 +54,36 @@ def train_on_bad_batches(directory, bad_steps, skips, **options):
 
 @pytest.mark.parametrize(("method", "skips"), [("auto", False), ("auto", True), ("local", False)])
 def test_bad_batches_spoil_no_running_statistics(cluster, method, skips):
-    first, second = (cluster.add(name, program="site_scripts_test.train_on_bad_batches", method=method, skips=skips, bad_steps=bad)
-                     for name, bad in (("a", []), ("b", [10, 20, 39])))
+    first, second = (
+        cluster.add(
+            name,
+            program="site_scripts_test.train_on_bad_batches",
+            method=method,
+            skips=skips,
+            bad_steps=bad,
+        )
+        for name, bad in (("a", []), ("b", [10, 20, 39]))
+    )
     assert first.result() and second.result(), cluster.describe()
-    assert torch.tensor(second.result()).isfinite().all() and first.result()[0][-1] == second.result()[0][-1]
-    assert ("running statistics are not finite" if skips else "the update of site b") in second.output
+    assert (
+        torch.tensor(second.result()).isfinite().all()
+        and first.result()[0][-1] == second.result()[0][-1]
+    )
+    assert (
+        "running statistics are not finite" if skips else "the update of site b"
+    ) in second.output
 
 
 def train_ranks_on_a_bad_batch():
     model = normalized_model()
-    site = make_site(model, optimizer := torch.optim.AdamW(model.parameters()), tacit.LocalSGD(period=4))
+    site = make_site(
+        model, optimizer := torch.optim.AdamW(model.parameters()), tacit.LocalSGD(period=4)
+    )
     for step in range(12):
         optimizer.zero_grad()
-        model(torch.randn(4, 8) * (torch.nan if step == 2 + 3 * site.rank else 1)).square().mean().backward()
+        model(
+            torch.randn(4, 8) * (torch.nan if step == 2 + 3 * site.rank else 1)
+        ).square().mean().backward()
         optimizer.step()
     site.end()
     return values_of(model)
@@ -72,7 +98,10 @@ def evaluate_shards_first(directory, **options):
     """Return the loss before and after training."""
     dist.init_process_group("gloo")
     mesh = dist.device_mesh.init_device_mesh("cpu", (2,))
-    model = fully_shard(torch.nn.Sequential(fully_shard(torch.nn.Linear(8, 8), mesh=mesh), torch.nn.Linear(8, 8)), mesh=mesh)
+    model = fully_shard(
+        torch.nn.Sequential(fully_shard(torch.nn.Linear(8, 8), mesh=mesh), torch.nn.Linear(8, 8)),
+        mesh=mesh,
+    )
     optimizer, inputs = torch.optim.SGD(model.parameters(), 0.1), torch.ones(2, 8)
     with torch.no_grad():
         before = model(inputs).square().mean().item()
@@ -96,9 +125,15 @@ class Projection(torch.nn.Linear):
 
 
 LOSSES = {
-    "fullgraph": lambda model: torch.compile(lambda x: model(x).sum(), fullgraph=True, backend="eager")(torch.ones(2, 4)),
+    "fullgraph": lambda model: torch.compile(
+        lambda x: model(x).sum(), fullgraph=True, backend="eager"
+    )(torch.ones(2, 4)),
     "sparse": lambda model: model(torch.ones(2, 4).to_sparse()).sum(),
-    "jagged": lambda model: model(torch.nested.nested_tensor([torch.ones(1, 4)] * 2, layout=torch.jagged)).values().sum(),
+    "jagged": lambda model: (
+        model(torch.nested.nested_tensor([torch.ones(1, 4)] * 2, layout=torch.jagged))
+        .values()
+        .sum()
+    ),
     "vmap": lambda model: torch.vmap(model)(torch.ones(2, 4)).sum(),
 }
 
@@ -108,7 +143,10 @@ def test_a_site_does_not_restrict_the_forward_pass(kind):
     if kind == "jagged" and torch.__version__ < "2.7":
         pytest.skip("this PyTorch cannot differentiate a product with a jagged tensor")
     model = Projection(4, 4, bias=False)
-    optimizer, expected = torch.optim.SGD(model.parameters(), 0.01), model.weight.detach() - 10 * 0.02
+    optimizer, expected = (
+        torch.optim.SGD(model.parameters(), 0.01),
+        model.weight.detach() - 10 * 0.02,
+    )
     with lone_site(model, optimizer):
         for _ in range(10):
             optimizer.zero_grad()
@@ -118,7 +156,10 @@ def test_a_site_does_not_restrict_the_forward_pass(kind):
 
 
 def test_a_schedule_receives_the_length_of_the_run(cluster):
-    sites = [cluster.add(name, method="lupa-growing", steps=400, step_s=0.005, min_sites=2) for name in "ab"]
+    sites = [
+        cluster.add(name, method="lupa-growing", steps=400, step_s=0.005, min_sites=2)
+        for name in "ab"
+    ]
     assert all(site.result() for site in sites), cluster.describe()
     assert cluster.finish(*sites)[0]["samples"] >= 400 * 16
 
@@ -134,17 +175,21 @@ def test_a_site_keeps_its_own_tensors_off_the_default_device():
 
 
 class EagerMomentum(torch.optim.Optimizer):
-    """An optimizer that creates its state only in its constructor, and not with its default options."""
+    """An optimizer that creates its state only in its constructor, and not with its default
+    options.
+    """
 
     def __init__(self, params, lr=0.01, momentum=False):
         super().__init__(params, {"lr": lr, "momentum": momentum})
-        self.parameter, = params
+        (self.parameter,) = params
         if momentum:
             self.state[self.parameter]["momentum"] = torch.zeros_like(self.parameter)
 
     @torch.no_grad()
     def step(self):
-        self.parameter -= 0.01 * self.state[self.parameter]["momentum"].lerp_(self.parameter.grad, 0.5)
+        self.parameter -= 0.01 * self.state[self.parameter]["momentum"].lerp_(
+            self.parameter.grad, 0.5
+        )
 
 
 def eager_momentum(parameter):
@@ -184,7 +229,11 @@ def test_a_rejected_last_update_is_reported_and_resets_the_optimizer(caplog):
         for step in range(10):
             model[0].grad = torch.full((4,), torch.nan if step == 9 else 1.0)
             optimizer.step()
-    assert "contains only 0 of 10 steps" in caplog.text and not optimizer.state and model[0].isfinite().all()
+    assert (
+        "contains only 0 of 10 steps" in caplog.text
+        and not optimizer.state
+        and model[0].isfinite().all()
+    )
 
 
 def test_the_final_model_keeps_its_running_statistics(caplog):
@@ -207,19 +256,36 @@ def test_the_final_model_keeps_its_running_statistics(caplog):
 
 
 def train_with_two_optimizers(directory, index, **options):
-    """Decrease one element of two bfloat16 parameters. Return their master weights and their schedulers' steps."""
-    model = torch.nn.ModuleList(torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)]) for _ in range(2))
+    """Decrease one element of two bfloat16 parameters.
+
+    Return their master weights and their schedulers' steps.
+    """
+    model = torch.nn.ModuleList(
+        torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)]) for _ in range(2)
+    )
     optimizers = [MasterSGD(part, "attributes") for part in model]
-    schedulers = [torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1) for optimizer in optimizers]
-    with tacit.torch.Site(model, optimizers, tacit.LocalSGD(period=4), batch_size=1, steps=200, scheduler=schedulers, min_sites=2,
-                          **options) as site:
+    schedulers = [
+        torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1) for optimizer in optimizers
+    ]
+    with tacit.torch.Site(
+        model,
+        optimizers,
+        tacit.LocalSGD(period=4),
+        batch_size=1,
+        steps=200,
+        scheduler=schedulers,
+        min_sites=2,
+        **options,
+    ) as site:
         while not site.finished:
             time.sleep(0.01)
             for parameter in model.parameters():
                 parameter.grad = 0.002 * torch.eye(2, dtype=torch.bfloat16)[index]
             for stepper in (*optimizers, *schedulers):
                 stepper.step()
-    return [optimizer.copies[0].tolist() for optimizer in optimizers], [scheduler.last_epoch for scheduler in schedulers]
+    return [optimizer.copies[0].tolist() for optimizer in optimizers], [
+        scheduler.last_epoch for scheduler in schedulers
+    ]
 
 
 def test_a_master_weight_is_synchronized_if_two_optimizers_share_its_parameter():
@@ -239,8 +305,14 @@ def test_several_optimizers_with_ambiguous_master_weights_are_refused():
 
 
 def test_a_site_synchronizes_several_optimizers_and_schedulers(cluster):
-    first, second = (cluster.add(name, program="site_scripts_test.train_with_two_optimizers", index=index)
-                     for index, name in enumerate("ab"))
+    first, second = (
+        cluster.add(name, program="site_scripts_test.train_with_two_optimizers", index=index)
+        for index, name in enumerate("ab")
+    )
     assert first.result() and first.result() == second.result(), cluster.describe()
-    (weights, steps), = first.result()
-    assert (torch.tensor(weights) < 0.99).all() and steps == [200, 200] and "undone" not in first.output
+    ((weights, steps),) = first.result()
+    assert (
+        (torch.tensor(weights) < 0.99).all()
+        and steps == [200, 200]
+        and "undone" not in first.output
+    )

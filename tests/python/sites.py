@@ -1,4 +1,6 @@
-"""Runs jobs of sites on the loopback interface, behind proxies that can refuse, reset, corrupt or hold their connections."""
+"""Runs jobs of sites on the loopback interface, behind proxies that can refuse, reset, corrupt or
+hold their connections.
+"""
 
 import asyncio
 import collections
@@ -21,9 +23,26 @@ SECRET = "5e" * 32
 _reservations = []  # descriptors
 
 
-def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, dtype="float32", frozen_seed=0, width=64,
-          data_seed=None, random_buffer=False, batch_norm=False, one_cycle=True, record_every=5, **options):
-    """Train as one site until the job is finished or the file `stop` exists. Resume from the site's checkpoint, if any."""
+def train(
+    directory,
+    method="auto",
+    parallel=None,
+    step_s=0.02,
+    save_every=20,
+    dtype="float32",
+    frozen_seed=0,
+    width=64,
+    data_seed=None,
+    random_buffer=False,
+    batch_norm=False,
+    one_cycle=True,
+    record_every=5,
+    **options,
+):
+    """Train as one site until the job is finished or the file `stop` exists.
+
+    Resume from the site's checkpoint, if any.
+    """
     import torch
     import torch.distributed as dist
 
@@ -37,22 +56,34 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
             file.write(json.dumps({"time": time.time(), **event}) + "\n")
 
     def whole_state():
-        return {name: value.full_tensor() if hasattr(value, "full_tensor") else value for name, value in model.state_dict().items()}
+        return {
+            name: value.full_tensor() if hasattr(value, "full_tensor") else value
+            for name, value in model.state_dict().items()
+        }
 
     def checksum(state, skipped=("tracked", "running_mean", "running_var")):
-        return zlib.crc32(b"".join(value.float().numpy().tobytes() for name, value in state.items() if not name.endswith(skipped)))
+        return zlib.crc32(
+            b"".join(
+                value.float().numpy().tobytes()
+                for name, value in state.items()
+                if not name.endswith(skipped)
+            )
+        )
 
     (directory / f"{rank}.pid").write_text(str(os.getpid()))
     torch.manual_seed(frozen_seed)
     frozen = torch.nn.Linear(32, 32).requires_grad_(False)
     torch.manual_seed(os.getpid())
-    model = torch.nn.Sequential(frozen, torch.nn.Linear(32, width), torch.nn.ReLU(),
-                                torch.nn.Linear(width, 7)).to(getattr(torch, dtype))
+    model = torch.nn.Sequential(
+        frozen, torch.nn.Linear(32, width), torch.nn.ReLU(), torch.nn.Linear(width, 7)
+    ).to(getattr(torch, dtype))
     if batch_norm:
         model.insert(2, torch.nn.BatchNorm1d(width))
     if random_buffer:
         model.register_buffer("projection", torch.randn(4))
-    saved = torch.load(directory / "checkpoint.pt") if (directory / "checkpoint.pt").exists() else {}
+    saved = (
+        torch.load(directory / "checkpoint.pt") if (directory / "checkpoint.pt").exists() else {}
+    )
     if saved:
         model.load_state_dict(saved["model"])
     if parallel:
@@ -62,11 +93,20 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
     trained = torch.nn.parallel.DistributedDataParallel(model) if parallel == "ddp" else model
     if parallel == "fsdp":
         from torch.distributed.fsdp import fully_shard
+
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
     cycle = one_cycle and options.get("steps")
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, cycle) if cycle else None
-    site = tacit.torch.Site(trained, optimizer, method, batch_size=16, scheduler=scheduler, state=saved.get("site"), **options)
+    site = tacit.torch.Site(
+        trained,
+        optimizer,
+        method,
+        batch_size=16,
+        scheduler=scheduler,
+        state=saved.get("site"),
+        **options,
+    )
     if data_seed is not None:
         torch.manual_seed(data_seed)
     steps = 0
@@ -75,7 +115,8 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
             time.sleep(0.05)
         if (directory / "leave").exists():
             return site.close()
-        inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype)  # the first loss must be precise
+        # The first loss must be precise.
+        inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype)
         optimizer.zero_grad()
         loss = (trained(inputs) - inputs[:, :7]).square().mean()
         loss.backward()
@@ -87,23 +128,41 @@ def train(directory, method="auto", parallel=None, step_s=0.02, save_every=20, d
         steps += 1
         if steps == 1 and rank == 0:
             log(first_loss=loss.item())
-        assert site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
+        assert (
+            site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
+        )
         if steps % record_every:
             continue
         with site.shared_model():
             state = whole_state()
             if rank == 0:
-                log(steps=steps, loss=loss.item(), sites=sorted(site.sites), generation=site._driver._thread.status["generation"],
-                    checksum=checksum(state), share=site._driver.progress.share, **site.state_dict())
+                log(
+                    steps=steps,
+                    loss=loss.item(),
+                    sites=sorted(site.sites),
+                    generation=site._driver._thread.status["generation"],
+                    checksum=checksum(state),
+                    share=site._driver.progress.share,
+                    **site.state_dict(),
+                )
             if rank == 0 and steps % save_every == 0:
-                torch.save({"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp")
+                torch.save(
+                    {"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp"
+                )
                 os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")
     site.end()
-    return {"steps": steps, "samples": site.samples, "checksum": checksum(whole_state(), skipped="tracked")}
+    return {
+        "steps": steps,
+        "samples": site.samples,
+        "checksum": checksum(whole_state(), skipped="tracked"),
+    }
 
 
 def drift(directory, samples, **options):
-    """Join with a model that has seen `samples`. An untrained one changes until it is replaced. Return the final weights."""
+    """Join with a model that has seen `samples`.
+
+    An untrained one changes until it is replaced. Return the final weights.
+    """
     import torch
 
     import tacit.torch
@@ -111,7 +170,9 @@ def drift(directory, samples, **options):
     model = torch.nn.ParameterList([torch.full((4,), 5.0 if samples else 0.0)])
     optimizer = torch.optim.SGD(model.parameters(), 0.001)
     model[0].grad, state = torch.ones(4), {"job_name": "drift", "samples": samples}
-    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=10**5), batch_size=1, state=state, **options):
+    with tacit.torch.Site(
+        model, optimizer, tacit.LocalSGD(period=10**5), batch_size=1, state=state, **options
+    ):
         while model[0][0] <= 0:
             time.sleep(0.02)
             optimizer.step()
@@ -120,7 +181,9 @@ def drift(directory, samples, **options):
 
 
 def train_and_idle(directory, **options):
-    """Return a weight of the shared model once that contains all steps of two sites, and again many rounds later."""
+    """Return a weight of the shared model once that contains all steps of two sites, and again many
+    rounds later.
+    """
     import torch
 
     import tacit.torch
@@ -143,7 +206,10 @@ def train_and_idle(directory, **options):
 
 
 def train_master_weights(directory, location, index, **options):
-    """Decrease one of two bfloat16 weights from 1, in steps that are too small for that type. Return the master weights."""
+    """Decrease one of two bfloat16 weights from 1, in steps that are too small for that type.
+
+    Return the master weights.
+    """
     import torch
 
     import tacit.torch
@@ -151,16 +217,22 @@ def train_master_weights(directory, location, index, **options):
 
     model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
     optimizer = MasterSGD(model, location)
-    with tacit.torch.Site(model, optimizer, tacit.LocalSGD(period=4), batch_size=1, min_sites=2, **options):
+    with tacit.torch.Site(
+        model, optimizer, tacit.LocalSGD(period=4), batch_size=1, min_sites=2, **options
+    ):
         for _ in range(100):
             time.sleep(0.01)
             model[0].grad = 0.002 * torch.eye(2, dtype=torch.bfloat16)[index]
             optimizer.step()
-    return (optimizer.state[model[0]]["master"] if location == "state" else optimizer.copies[0]).tolist()
+    return (
+        optimizer.state[model[0]]["master"] if location == "state" else optimizer.copies[0]
+    ).tolist()
 
 
 def try_unsupported_layouts(directory, **options):
-    """Return the errors for two ranks with different layers, with shards on one rank each, and without DDP."""
+    """Return the errors for two ranks with different layers, with shards on one rank each, and
+    without DDP.
+    """
     import torch
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
@@ -178,17 +250,23 @@ def try_unsupported_layouts(directory, **options):
 
     dist.init_process_group("gloo")
     mesh = dist.device_mesh.init_device_mesh("cpu", (2, 1), mesh_dim_names=("stage", "shard"))
-    return [error_of(torch.nn.Linear(4, 4 + dist.get_rank())), error_of(fully_shard(torch.nn.Linear(4, 4), mesh=mesh["shard"])),
-            error_of(torch.nn.Linear(4, 4))]
+    return [
+        error_of(torch.nn.Linear(4, 4 + dist.get_rank())),
+        error_of(fully_shard(torch.nn.Linear(4, 4), mesh=mesh["shard"])),
+        error_of(torch.nn.Linear(4, 4)),
+    ]
 
 
 def free_port():
-    """Return an unused port below the ephemeral range, so that no outgoing connection takes it while a site restarts."""
+    """Return an unused port below the ephemeral range, so that no outgoing connection takes it
+    while a site restarts.
+    """
     while True:
         port = 10000 + int.from_bytes(os.urandom(2), "little") % 19000
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("", port))
-            with socket.socket(socket.AF_UNIX) as reservation:  # other tests must not choose it before it is in use
+            # Other tests must not choose it before it is in use.
+            with socket.socket(socket.AF_UNIX) as reservation:
                 reservation.bind(f"\0tacit-test-port-{port}")
                 _reservations.append(reservation.detach())
             while len(_reservations) > 200:
@@ -228,41 +306,95 @@ class Site:
     def start(self):
         first = next(iter(self.cluster.sites.values()))
         join = "" if self is first else f"127.0.0.1:{first.proxy_port}"
-        environment = os.environ | {"TACIT_SECRET": self.secret, "TACIT_SITE": self.name, "TACIT_PORT": str(self.port),
-                                    "TACIT_JOIN": join, "TACIT_ADVERTISE": f"127.0.0.1:{self.proxy_port}",
-                                    "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"} | self.variables
+        environment = (
+            os.environ
+            | {
+                "TACIT_SECRET": self.secret,
+                "TACIT_SITE": self.name,
+                "TACIT_PORT": str(self.port),
+                "TACIT_JOIN": join,
+                "TACIT_ADVERTISE": f"127.0.0.1:{self.proxy_port}",
+                "GLOO_SOCKET_IFNAME": "lo",
+                "OMP_NUM_THREADS": "1",
+            }
+            | self.variables
+        )
         self.started = time.time()
         for path in self.directory.glob("*.pid"):
             path.write_text("")
         with open(self.directory / "output", "a") as output:
-            self.processes = [subprocess.Popen(command, env=environment | variables, cwd=self.directory, stdout=output,
-                                               stderr=output)
-                              for command, variables in self._commands()]
+            self.processes = [
+                subprocess.Popen(
+                    command,
+                    env=environment | variables,
+                    cwd=self.directory,
+                    stdout=output,
+                    stderr=output,
+                )
+                for command, variables in self._commands()
+            ]
         return self
 
     def _commands(self):
-        """Return each process's command and variables. A script runs under torchrun if it has several ranks."""
+        """Return each process's command and variables.
+
+        A script runs under torchrun if it has several ranks.
+        """
         if isinstance(self.program, list):
-            torchrun = ["-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", f"--nproc_per_node={self.ranks}"]
-            return [([sys.executable, "-B", *(torchrun if self.ranks > 1 else []), *self.program], {})]
+            torchrun = [
+                "-m",
+                "torch.distributed.run",
+                "--standalone",
+                "--local_addr=127.0.0.1",
+                f"--nproc_per_node={self.ranks}",
+            ]
+            return [
+                ([sys.executable, "-B", *(torchrun if self.ranks > 1 else []), *self.program], {})
+            ]
         calls = json.dumps([[self.program, {"directory": str(self.directory), **self.options}]])
-        common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(self.ranks)}
-        return [([sys.executable, "-S", "-B", job.__file__, job.fork_server(), calls, self.directory],
-                 common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} if self.ranks > 1 else {}) for rank in range(self.ranks)]
+        common = {
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(free_port()),
+            "WORLD_SIZE": str(self.ranks),
+        }
+        return [
+            (
+                [
+                    sys.executable,
+                    "-S",
+                    "-B",
+                    job.__file__,
+                    job.fork_server(),
+                    calls,
+                    self.directory,
+                ],
+                common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} if self.ranks > 1 else {},
+            )
+            for rank in range(self.ranks)
+        ]
 
     def recent(self, key, since=None):
         """Return the events with a key since a time, by default that of the last start."""
-        with contextlib.suppress(FileNotFoundError), open(self.directory / "events.jsonl", "rb") as file:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            open(self.directory / "events.jsonl", "rb") as file,
+        ):
             file.seek(self._read_bytes)
             for line in file:
                 if line.endswith(b"\n"):
                     self._read_bytes += len(line)
                     self.events.append(json.loads(line))
-        return [event for event in self.events if key in event and event["time"] >= (self.started if since is None else since)]
+        return [
+            event
+            for event in self.events
+            if key in event and event["time"] >= (self.started if since is None else since)
+        ]
 
     @property
     def pids(self):
-        return [int(text) for path in sorted(self.directory.glob("*.pid")) if (text := path.read_text())]
+        return [
+            int(text) for path in sorted(self.directory.glob("*.pid")) if (text := path.read_text())
+        ]
 
     @property
     def output(self):
@@ -298,14 +430,20 @@ class Site:
             return None
         if isinstance(self.program, list):
             return [self.output]
-        return [json.loads((self.directory / f"{rank}.json").read_text())[0] for rank in range(self.ranks)]
+        return [
+            json.loads((self.directory / f"{rank}.json").read_text())[0]
+            for rank in range(self.ranks)
+        ]
 
 
 class Cluster:
     """Starts sites, of which the first starts the job. Use it as a context manager."""
 
     def __init__(self, directory, **options):
-        self.directory, self.options = pathlib.Path(directory), {"heartbeat_timeout_s": 2, "timeout_s": 90, **options}
+        self.directory, self.options = (
+            pathlib.Path(directory),
+            {"heartbeat_timeout_s": 2, "timeout_s": 90, **options},
+        )
         self.sites, self.sent_bytes = {}, collections.Counter()  # by site
         self._connections, self._corrupts, self._servers = {}, set(), []
         self._sent, self._starved = collections.Counter(), set()  # by writer
@@ -323,18 +461,24 @@ class Cluster:
             self._loop.call_soon_threadsafe(server.close)
 
     def add(self, name, ranks=1, accepts=True, program="sites.train", start=True, **options):
-        """Add a site whose program is a function, which receives the options, or a list of a script and its arguments."""
+        """Add a site whose program is a function, which receives the options, or a list of a script
+        and its arguments.
+        """
         site = self.sites[name] = Site(self, name, ranks, accepts, program, self.options | options)
-        serve = asyncio.start_server(lambda *streams: self._forward(site, *streams), "127.0.0.1", site.proxy_port)
+        serve = asyncio.start_server(
+            lambda *streams: self._forward(site, *streams), "127.0.0.1", site.proxy_port
+        )
         self._servers.append(asyncio.run_coroutine_threadsafe(serve, self._loop).result())
         return site.start() if start else site
 
     def reset(self, site):
         """Reset all connections of a site."""
+
         def abort():
             for writer, ends in list(self._connections.items()):
                 if site in ends:
                     _reset(writer)
+
         self._loop.call_soon_threadsafe(abort)
 
     def corrupt(self, site):
@@ -344,44 +488,70 @@ class Cluster:
 
     def starve_control_connection(self, seconds):
         """Hold up all but the busiest connection between two sites, as congestion can."""
-        busiest = sorted(self._connections, key=self._sent.__getitem__)[-2:]  # one writer for each direction
+        # One writer for each direction.
+        busiest = sorted(self._connections, key=self._sent.__getitem__)[-2:]
         self._starved = set(self._connections) - set(busiest)
         assert self._starved
         time.sleep(seconds)
         self._starved = set()
 
     def await_training(self, *sites, seconds=60):
-        """Wait until the shared model advances on all of these sites, with exactly them as the job's members."""
+        """Wait until the shared model advances on all of these sites, with exactly them as the
+        job's members.
+        """
         since, names = time.time(), sorted(site.name for site in sites)
 
         def advances(site):
-            return len({event["samples"] for event in site.recent("samples", since) if event["sites"] == names}) > 2
+            return (
+                len(
+                    {
+                        event["samples"]
+                        for event in site.recent("samples", since)
+                        if event["sites"] == names
+                    }
+                )
+                > 2
+            )
 
         wait_until(lambda: all(map(advances, sites)), seconds, self.describe)
 
     def finish(self, *sites):
-        """Stop the sites, check that the job had one shared model throughout, and return their ranks' results."""
+        """Stop the sites, check that the job had one shared model throughout, and return their
+        ranks' results.
+        """
         for site in sites:
             (site.directory / "stop").touch()
         results = [result for site in sites for result in site.result() or [None]]
         assert all(results), self.describe()
-        assert len({(result["checksum"], result["samples"]) for result in results}) == 1, self.describe()
+        assert len({(result["checksum"], result["samples"]) for result in results}) == 1, (
+            self.describe()
+        )
         self.check_shared_models()
         return results
 
     def check_shared_models(self):
-        """Check that sites which have seen the same samples in the same generation have the same model."""
+        """Check that sites which have seen the same samples in the same generation have the same
+        model.
+        """
         seen, compared = {}, 0
         for site in self.sites.values():
             for event in site.recent("checksum", 0):
-                first = seen.setdefault((event["generation"], tuple(event["sites"]), event["samples"]), (site, event))
-                assert first[0] is site or first[1]["checksum"] == event["checksum"], (first[1], event)
+                first = seen.setdefault(
+                    (event["generation"], tuple(event["sites"]), event["samples"]), (site, event)
+                )
+                assert first[0] is site or first[1]["checksum"] == event["checksum"], (
+                    first[1],
+                    event,
+                )
                 compared += first[0] is not site
         return compared
 
     def describe(self):
-        return "".join(f"\n=== {site.name}: {site.recent('samples')[-1:]}\n{site.output[-1500:]}" for site in self.sites.values()
-                       if site.processes)
+        return "".join(
+            f"\n=== {site.name}: {site.recent('samples')[-1:]}\n{site.output[-1500:]}"
+            for site in self.sites.values()
+            if site.processes
+        )
 
     def _owner(self, port):
         """Return the site that has opened a connection from this local port."""
@@ -405,7 +575,10 @@ class Cluster:
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target.port)
                 writers.append(far_writer)
                 self._connections |= dict.fromkeys(writers, ends)
-                await asyncio.gather(self._copy(reader, far_writer, ends, client), self._copy(far_reader, writer, ends, target))
+                await asyncio.gather(
+                    self._copy(reader, far_writer, ends, client),
+                    self._copy(far_reader, writer, ends, target),
+                )
         for one in writers:
             self._connections.pop(one, None)
             one.close() if len(writers) > 1 else _reset(one)
@@ -416,7 +589,9 @@ class Cluster:
 
     async def _copy(self, reader, writer, ends, sender):
         with contextlib.suppress(OSError):
-            while data := bytearray(await reader.read(1 << (13 if any(site.bytes_per_s for site in ends) else 16))):
+            while data := bytearray(
+                await reader.read(1 << (13 if any(site.bytes_per_s for site in ends) else 16))
+            ):
                 await self._pass_partition(ends, writer)
                 if len(data) > 600 and self._corrupts & ends:
                     self._corrupts -= ends
@@ -434,5 +609,7 @@ class Cluster:
 
 def _reset(writer):
     with contextlib.suppress(OSError):
-        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.get_extra_info("socket").setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )
     writer.transport.abort()

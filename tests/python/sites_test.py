@@ -29,7 +29,9 @@ def last(site, key="samples"):
     return site.recent(key)[-1][key]
 
 
-@pytest.mark.parametrize("method", ["auto", "local", pytest.param(DILOCO, id="diloco", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "method", ["auto", "local", pytest.param(DILOCO, id="diloco", marks=pytest.mark.full)]
+)
 def test_a_job_starts_with_one_site_and_grows(cluster, method):
     sites = []
     for name in "abcd":
@@ -43,20 +45,35 @@ def test_a_job_starts_with_one_site_and_grows(cluster, method):
     assert cluster.check_shared_models() > 0 and "buffers" not in sites[0].output
 
 
-@pytest.mark.parametrize("options", [{"method": "sparseloco", "step_s": 0.002}, {"dtype": "bfloat16"}, {"batch_norm": True},
-                                     {"streams": 3}], ids=lambda options: next(iter(options)))
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"method": "sparseloco", "step_s": 0.002},
+        {"dtype": "bfloat16"},
+        {"batch_norm": True},
+        {"streams": 3},
+    ],
+    ids=lambda options: next(iter(options)),
+)
 def test_sites_learn_one_model_through_a_restart(cluster, options):
     first, second = sites = [cluster.add(name, **options) for name in "ab"]
     cluster.await_training(*sites)
     second.kill()
     cluster.await_training(first, second.start())
-    wait_until(lambda: last(second, "loss") < 0.3 and cluster.check_shared_models() > 0, 60, cluster.describe)
+    wait_until(
+        lambda: last(second, "loss") < 0.3 and cluster.check_shared_models() > 0,
+        60,
+        cluster.describe,
+    )
     cluster.finish(*sites)
     assert "buffers" not in first.output
 
 
 def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(cluster):
-    first, second = cluster.add("a", save_every=10**9, job_name="run-7"), cluster.add("b", accepts=False, save_every=10**9)
+    first, second = (
+        cluster.add("a", save_every=10**9, job_name="run-7"),
+        cluster.add("b", accepts=False, save_every=10**9),
+    )
     cluster.await_training(first, second)
     second.kill()
     cluster.await_training(first)
@@ -65,20 +82,28 @@ def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(clus
     wait_until(lambda: "training is paused" in second.output, 30, cluster.describe)
     samples = last(second)
     cluster.await_training(first.start(), second)
-    assert first.recent("samples")[0]["samples"] >= samples  # it has no checkpoint, so it got the waiting site's model
-    assert int(re.search(r"site a has joined b in job run-7 at sample (\d+)", first.output)[1]) >= samples
+    # It has no checkpoint, so it got the waiting site's model.
+    assert first.recent("samples")[0]["samples"] >= samples
+    assert (
+        int(re.search(r"site a has joined b in job run-7 at sample (\d+)", first.output)[1])
+        >= samples
+    )
     cluster.finish(first, second)
 
 
 def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
-    first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abcd"]
+    first, *others = sites = [
+        cluster.add(name, accepts=name == "a", save_every=5) for name in "abcd"
+    ]
     cluster.await_training(*sites)
     others[0].kill()
     cluster.await_training(first, *others[1:])
     others[0].start()
     cluster.await_training(*sites)
     first.kill()
-    wait_until(lambda: all("not a majority" in site.output for site in others), 60, cluster.describe)
+    wait_until(
+        lambda: all("not a majority" in site.output for site in others), 60, cluster.describe
+    )
     samples = max(map(last, others))
     cluster.await_training(first.start(), *others)  # the coordinator now refuses connections
     assert last(first) > samples
@@ -89,7 +114,8 @@ def test_one_open_port_connects_four_sites_of_which_any_may_be_killed(cluster):
 @pytest.mark.full
 def test_a_majority_returns_through_a_reachable_site_that_is_not_a_member_yet(cluster):
     sites = []
-    for name in ("a", "b", "c", "d", "c65"):  # the last name hashes to the rank of c, so that site has another one
+    # The last name hashes to the rank of c, so that site has another one.
+    for name in ("a", "b", "c", "d", "c65"):
         sites.append(cluster.add(name, accepts=name == "a", save_every=5))
         cluster.await_training(*sites)
     survivor = sites.pop(1)
@@ -117,11 +143,15 @@ def test_a_first_site_that_has_rejoined_through_another_site_keeps_its_vote(clus
 
 @pytest.mark.full
 def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
-    first, *others = sites = [cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"]
+    first, *others = sites = [
+        cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"
+    ]
     cluster.await_training(*sites)
     (first.directory / "leave").touch()
     first.result()
-    wait_until(lambda: all("not a majority" in site.output for site in others), 60, cluster.describe)
+    wait_until(
+        lambda: all("not a majority" in site.output for site in others), 60, cluster.describe
+    )
     (first.directory / "leave").unlink()
     first.start()
     cluster.await_training(*sites)
@@ -186,11 +216,14 @@ def test_resets_and_short_outages_do_not_change_the_members(tmp_path):
             time.sleep(1)
             site.is_cut_off = False
             cluster.await_training(*sites)
-        assert all(len(event["sites"]) == 3 for site in sites for event in site.recent("sites", since))
+        assert all(
+            len(event["sites"]) == 3 for site in sites for event in site.recent("sites", since)
+        )
         assert len(generations(sites[0], since)) > 2
         assert not any("dropped" in site.output for site in sites)
         results = cluster.finish(*sites)
-        assert results[0]["samples"] == 16 * sum(result["steps"] for result in results)  # including those of repeated rounds
+        # Including those of repeated rounds.
+        assert results[0]["samples"] == 16 * sum(result["steps"] for result in results)
 
 
 def test_data_keeps_sites_alive_while_their_heartbeats_are_delayed(cluster):
@@ -254,7 +287,10 @@ def test_a_stalled_script_holds_up_neither_the_rounds_nor_the_end(tmp_path):
         assert "has stalled and all others have finished" in first.output
 
 
-@pytest.mark.parametrize("parallel", [pytest.param("fsdp", marks=pytest.mark.fsdp), pytest.param("ddp", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "parallel",
+    [pytest.param("fsdp", marks=pytest.mark.fsdp), pytest.param("ddp", marks=pytest.mark.full)],
+)
 def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parallel):
     *others, third = sites = [cluster.add(name, ranks=2, parallel=parallel) for name in "abc"]
     cluster.await_training(*sites)
@@ -267,8 +303,11 @@ def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parall
 
 def test_status_shows_that_rounds_have_stopped(cluster):
     def table():
-        return subprocess.check_output([job.PROGRAM, "status", f"localhost:{first.port}"], text=True,
-                                       env=os.environ | {"TACIT_SECRET": first.secret})
+        return subprocess.check_output(
+            [job.PROGRAM, "status", f"localhost:{first.port}"],
+            text=True,
+            env=os.environ | {"TACIT_SECRET": first.secret},
+        )
 
     first, second = (cluster.add(name, heartbeat_timeout_s=60) for name in "ab")
     cluster.await_training(first, second)
@@ -281,19 +320,29 @@ def test_status_shows_that_rounds_have_stopped(cluster):
 def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
     def table():
         output = subprocess.check_output(command, text=True, env=environment)
-        return {cells[0]: cells for cells in map(str.split, output.splitlines()) if "training" in cells and float(cells[5]) > 0}
+        return {
+            cells[0]: cells
+            for cells in map(str.split, output.splitlines())
+            if "training" in cells and float(cells[5]) > 0
+        }
 
     def page():
         with urllib.request.urlopen(url) as response:
             return response.read().decode()
 
     sites = [cluster.add("fast", step_s=0.02), cluster.add("slow", step_s=0.2)]
-    command, environment = [job.PROGRAM, "status", f"localhost:{sites[1].port}"], os.environ | {"TACIT_SECRET": sites[1].secret}
+    command, environment = (
+        [job.PROGRAM, "status", f"localhost:{sites[1].port}"],
+        os.environ | {"TACIT_SECRET": sites[1].secret},
+    )
     cluster.await_training(*sites)
     rows = wait_until(lambda: len(found := table()) == 2 and found, 30, cluster.describe)
-    assert float(rows["slow"][4]) <= 16 / 0.2 < float(rows["fast"][4]) <= 16 / 0.02  # samples per second
+    # Samples per second.
+    assert float(rows["slow"][4]) <= 16 / 0.2 < float(rows["fast"][4]) <= 16 / 0.02
 
-    with subprocess.Popen([*command, f"--serve={free_port()}"], stdout=subprocess.PIPE, text=True, env=environment) as server:
+    with subprocess.Popen(
+        [*command, f"--serve={free_port()}"], stdout=subprocess.PIPE, text=True, env=environment
+    ) as server:
         try:
             url = server.stdout.readline().strip()
             assert all(text in page() for text in (">fast<", ">slow<", "samples/s"))
@@ -305,7 +354,11 @@ def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
 
 @pytest.mark.fsdp
 def test_sites_may_differ_in_ranks_and_sharding(cluster):
-    sites = [cluster.add("a", ranks=3, parallel="fsdp"), cluster.add("b"), cluster.add("c", ranks=2, parallel="ddp")]
+    sites = [
+        cluster.add("a", ranks=3, parallel="fsdp"),
+        cluster.add("b"),
+        cluster.add("c", ranks=2, parallel="ddp"),
+    ]
     cluster.await_training(*sites)
     results = cluster.finish(*sites)
     assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
@@ -319,7 +372,10 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
         cluster.await_training(*sites)
         wait_until(lambda: last(sites[2]) > 16 * 400, 60)
     with Cluster(tmp_path / "after") as cluster:
-        first, second = cluster.add("d", min_sites=2, job_name=sites[2].job_name), cluster.add("e", start=False)
+        first, second = (
+            cluster.add("d", min_sites=2, job_name=sites[2].job_name),
+            cluster.add("e", start=False),
+        )
         shutil.copy(sites[2].directory / "checkpoint.pt", second.directory)
         cluster.await_training(first, second.start())
         assert first.recent("samples")[0]["samples"] >= sites[2].recent("samples")[-2]["samples"]
@@ -328,25 +384,32 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
 
 
 def test_unsent_steps_are_discarded_when_a_more_advanced_model_arrives(cluster):
-    first, second = (cluster.add(name, program="sites.drift", start=name == "a", samples=samples)
-                     for name, samples in (("a", 0), ("b", 10**6)))
+    first, second = (
+        cluster.add(name, program="sites.drift", start=name == "a", samples=samples)
+        for name, samples in (("a", 0), ("b", 10**6))
+    )
     wait_until((first.directory / "has_stepped").exists, 60, cluster.describe)
     assert second.start().result() == first.result() == [[5.0] * 4], cluster.describe()
 
 
 @pytest.mark.parametrize("location", ["groups", "state", "attributes"])
 def test_master_weights_receive_the_updates_of_all_sites(cluster, location):
-    first, second = (cluster.add(name, program="sites.train_master_weights", location=location, index=index)
-                     for index, name in enumerate("ab"))
+    first, second = (
+        cluster.add(name, program="sites.train_master_weights", location=location, index=index)
+        for index, name in enumerate("ab")
+    )
     assert first.result() and first.result() == second.result(), cluster.describe()
-    assert all(0.9 < weight < 0.98 for weight in first.result()[0])  # each site moves its weight by 0.09, before averaging
+    # Each site moves its weight by 0.09, before averaging.
+    assert all(0.9 < weight < 0.98 for weight in first.result()[0])
 
 
 def test_a_site_with_a_shorter_run_is_reported_and_waits_for_the_others(cluster):
     first = cluster.add("a", steps=10**5, stall_timeout_s=2)
     cluster.await_training(first)
     second = cluster.add("b", steps=10, stall_timeout_s=2, timeout_s=3)
-    wait_until(lambda: "stops at 1600000 samples, but site b at 160," in first.output, 60, cluster.describe)
+    wait_until(
+        lambda: "stops at 1600000 samples, but site b at 160," in first.output, 60, cluster.describe
+    )
     time.sleep(5)
     cluster.finish(first, second)
 
@@ -369,13 +432,17 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
     cluster.await_training(first)
     stranger = cluster.add("stranger", start=False)
     stranger.secret = "77" * 32
-    refused = {"the peer has a different secret": stranger.start(),
-               "`the checksum of the frozen parameters` is": cluster.add("frozen", frozen_seed=1),
-               "`shape of 1.weight` is 64x32": cluster.add("wide", width=128),
-               "`schedule` is": cluster.add("local", method="local"),
-               "a site is a group of ranks already": cluster.add("groups", method="hierarchical")}
+    refused = {
+        "the peer has a different secret": stranger.start(),
+        "`the checksum of the frozen parameters` is": cluster.add("frozen", frozen_seed=1),
+        "`shape of 1.weight` is 64x32": cluster.add("wide", width=128),
+        "`schedule` is": cluster.add("local", method="local"),
+        "a site is a group of ranks already": cluster.add("groups", method="hierarchical"),
+    }
     for message, site in refused.items():
-        assert site.result() is None and "ConfigError" in site.output and message in site.output, site.output
+        assert site.result() is None and "ConfigError" in site.output and message in site.output, (
+            site.output
+        )
     cluster.await_training(first)
     assert generations(first, 0) == {1}
 
@@ -383,13 +450,19 @@ def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):
 def test_another_release_is_refused(cluster, tmp_path, monkeypatch):
     first = cluster.add("a")
     cluster.await_training(first)
-    prefix, rest = tacit.__version__[:4], tacit.__version__[4:]  # a compiler may store a short string in pieces of four bytes
+    # A compiler may store a short string in pieces of four bytes.
+    prefix, rest = tacit.__version__[:4], tacit.__version__[4:]
     library = pathlib.Path(os.environ["TACIT_LIBRARY"]).read_bytes()
     (tmp_path / "other.so").write_bytes(library.replace(prefix.encode(), b"9.9."))
     monkeypatch.setenv("TACIT_LIBRARY", str(tmp_path / "other.so"))
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    second = cluster.add("b", program=["-c", "import sites; sites.train('.')"])  # the fork server has loaded the original library
-    assert second.result() is None and f"9.9.{rest} on site b" in second.output and "`version` is" in second.output, second.output
+    # The fork server has loaded the original library.
+    second = cluster.add("b", program=["-c", "import sites; sites.train('.')"])
+    assert (
+        second.result() is None
+        and f"9.9.{rest} on site b" in second.output
+        and "`version` is" in second.output
+    ), second.output
     cluster.await_training(first)
     assert generations(first, 0) == {1}
 
@@ -398,13 +471,27 @@ def test_unsupported_layouts_are_refused_on_all_ranks(cluster):
     results = cluster.add("a", ranks=2, program="sites.try_unsupported_layouts").result()
     assert results, cluster.describe()
     for stages, partial, unwrapped in results:
-        assert "pipeline" in stages and "only some ranks" in partial and "DistributedDataParallel" in unwrapped
+        assert (
+            "pipeline" in stages
+            and "only some ranks" in partial
+            and "DistributedDataParallel" in unwrapped
+        )
 
 
 def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):
-    sites = [cluster.add(name, data_seed=seed, random_buffer=True) for name, seed in zip("abc", (1, 2, 1))]
-    wait_until(lambda: "this site and site a train on the same batches" in sites[2].output, 60, cluster.describe)
-    assert "buffers differ from those of site" in sites[2].output and "same batches" not in sites[1].output
+    sites = [
+        cluster.add(name, data_seed=seed, random_buffer=True)
+        for name, seed in zip("abc", (1, 2, 1))
+    ]
+    wait_until(
+        lambda: "this site and site a train on the same batches" in sites[2].output,
+        60,
+        cluster.describe,
+    )
+    assert (
+        "buffers differ from those of site" in sites[2].output
+        and "same batches" not in sites[1].output
+    )
 
 
 @pytest.mark.full
@@ -417,4 +504,6 @@ def test_survives_random_faults(tmp_path, seed):
 @pytest.mark.full
 @pytest.mark.parametrize("codec", ["dense", "topk(density=0.25)"])
 def test_diloco_survives_random_faults(tmp_path, codec):
-    assert inject_faults(tmp_path, 1, 12, f'{DILOCO}\nglobal_codec = "{codec}"')["compared models"] > 0
+    assert (
+        inject_faults(tmp_path, 1, 12, f'{DILOCO}\nglobal_codec = "{codec}"')["compared models"] > 0
+    )

@@ -33,7 +33,11 @@ def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsy
     monkeypatch.setattr(selftest, "CODECS", {})
     assert selftest.main() == 0
     output = capsys.readouterr().out
-    assert output.count(" ok") == len(selftest.TRAININGS) and "K = " in output and "times as fast as one" in output
+    assert (
+        output.count(" ok") == len(selftest.TRAININGS)
+        and "K = " in output
+        and "times as fast as one" in output
+    )
     assert output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
 
 
@@ -48,7 +52,24 @@ def test_the_self_test_selects_the_gpu_of_its_local_rank(monkeypatch):
 @pytest.mark.full
 @pytest.mark.fsdp
 def test_the_self_test_passes_on_two_ranks():
-    done = subprocess.run([os.environ["TACIT_PROGRAM"], "launch", "-n", "2", "--", sys.executable, "-m", "tacit.selftest",
-                           "--parameters", "1e6"], capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        [
+            os.environ["TACIT_PROGRAM"],
+            "launch",
+            "-n",
+            "2",
+            "--",
+            sys.executable,
+            "-m",
+            "tacit.selftest",
+            "--parameters",
+            "1e6",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(" ok") == len(selftest.CODECS) + len(selftest.AVERAGES) + len(selftest.TRAININGS)
+    assert done.stdout.count(" ok") == len(selftest.CODECS) + len(selftest.AVERAGES) + len(
+        selftest.TRAININGS
+    )

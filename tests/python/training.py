@@ -1,4 +1,6 @@
-"""Shared helpers, and rank functions that train one small model on the same batches in different ways."""
+"""Shared helpers, and rank functions that train one small model on the same batches in different
+ways.
+"""
 
 import contextlib
 import dataclasses
@@ -23,9 +25,17 @@ def rank():
 
 
 def make_site(model, optimizer, method, **settings):
-    """Make this process a site of a backend. `settings` may include recipe keys, because arguments reach the ranks as JSON."""
+    """Make this process a site of a backend.
+
+    `settings` may include recipe keys, because arguments reach the ranks as JSON.
+    """
     keys = {key: settings.pop(key) for key in RECIPE_KEYS & set(settings)}
-    return tacit.torch.Site(model, optimizer, tacit.Recipe(method, **keys), **{"backend": "tcp", "batch_size": 8, **settings})
+    return tacit.torch.Site(
+        model,
+        optimizer,
+        tacit.Recipe(method, **keys),
+        **{"backend": "tcp", "batch_size": 8, **settings},
+    )
 
 
 @contextlib.contextmanager
@@ -46,12 +56,19 @@ def recorded_warnings():
 def make_model(seed=1, norm=False):
     torch.manual_seed(seed)
     torch.set_num_threads(1)
-    layers = [torch.nn.Linear(10, 16), *([torch.nn.BatchNorm1d(16)] if norm else []), torch.nn.Tanh(), torch.nn.Linear(16, 3)]
+    layers = [
+        torch.nn.Linear(10, 16),
+        *([torch.nn.BatchNorm1d(16)] if norm else []),
+        torch.nn.Tanh(),
+        torch.nn.Linear(16, 3),
+    ]
     return torch.nn.Sequential(*layers)
 
 
 def batch(step, rank_of_data=None, size=8):
-    generator = torch.Generator().manual_seed(1000 * step + (rank() if rank_of_data is None else rank_of_data))
+    generator = torch.Generator().manual_seed(
+        1000 * step + (rank() if rank_of_data is None else rank_of_data)
+    )
     x = torch.randn(size, 10, generator=generator)
     return x, (x[:, :3] * 2).argmax(1)
 
@@ -80,11 +97,15 @@ class Run:
 
     def __init__(self, method, model=None, optimizer="sgd", checkpoint=None, **settings):
         self.model = make_model() if model is None else model
-        self.optimizer = make_optimizer(self.model, optimizer) if isinstance(optimizer, str) else optimizer
+        self.optimizer = (
+            make_optimizer(self.model, optimizer) if isinstance(optimizer, str) else optimizer
+        )
         if checkpoint:
             self.model.load_state_dict(checkpoint["model"])
             self.optimizer.load_state_dict(checkpoint["optimizer"])
-        self.site = make_site(self.model, self.optimizer, method, state=checkpoint and checkpoint["site"], **settings)
+        self.site = make_site(
+            self.model, self.optimizer, method, state=checkpoint and checkpoint["site"], **settings
+        )
 
     def train(self, steps, forward=None):
         for _ in range(steps):
@@ -97,7 +118,10 @@ class Run:
 
     def checkpoint(self):
         with self.site.shared_model():
-            torch.save({name: getattr(self, name).state_dict() for name in ("model", "optimizer", "site")}, file := io.BytesIO())
+            torch.save(
+                {name: getattr(self, name).state_dict() for name in ("model", "optimizer", "site")},
+                file := io.BytesIO(),
+            )
         return torch.load(io.BytesIO(file.getvalue()))
 
     def end(self):
@@ -106,8 +130,13 @@ class Run:
         return values_of(self.model)
 
 
-def train_with_tacit(method="parallel", optimizer="sgd", seed=None, steps=STEPS, norm=False, **settings):
-    """Return the final parameters. Without a seed, each rank starts from different ones, and rank 0's must win."""
+def train_with_tacit(
+    method="parallel", optimizer="sgd", seed=None, steps=STEPS, norm=False, **settings
+):
+    """Return the final parameters.
+
+    Without a seed, each rank starts from different ones, and rank 0's must win.
+    """
     model = make_model(rank() + 1 if seed is None else seed, norm)
     return Run(method, model, optimizer, steps=max(steps, STEPS), **settings).train(steps).end()
 
@@ -123,14 +152,19 @@ def default_group():
 def compress(model, hook):
     """Register one of PyTorch's communication hooks."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+
     if hook == "fp16":
         model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     elif hook == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=2, start_powerSGD_iter=2, min_compression_rate=1)
+        state = powerSGD_hook.PowerSGDState(
+            None, matrix_approximation_rank=2, start_powerSGD_iter=2, min_compression_rate=1
+        )
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
-def train_with_ddp(optimizer="sgd", local_after=None, period=None, steps=STEPS, hook=None, max_norm=None):
+def train_with_ddp(
+    optimizer="sgd", local_after=None, period=None, steps=STEPS, hook=None, max_norm=None
+):
     """Train with DDP, switching to PyTorch's post-local SGD after `local_after` steps."""
     default_group()
     model = DistributedDataParallel(make_model())
@@ -140,10 +174,16 @@ def train_with_ddp(optimizer="sgd", local_after=None, period=None, steps=STEPS, 
         import torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook as post
         from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
         from torch.distributed.optim import PostLocalSGDOptimizer
+
         own_group = [dist.new_group([k]) for k in range(dist.get_world_size())][rank()]
-        model.register_comm_hook(post.PostLocalSGDState(None, own_group, local_after), post.post_localSGD_hook)
-        # By default it averages right after the warm-up, whereas tacit averages at the end of each period.
-        inner = PostLocalSGDOptimizer(inner, PeriodicModelAverager(period, warmup_steps=local_after + period - 1))
+        model.register_comm_hook(
+            post.PostLocalSGDState(None, own_group, local_after), post.post_localSGD_hook
+        )
+        # By default it averages right after the warm-up, whereas tacit averages at the end of each
+        # period.
+        inner = PostLocalSGDOptimizer(
+            inner, PeriodicModelAverager(period, warmup_steps=local_after + period - 1)
+        )
     for step in range(steps):
         inner.zero_grad()
         loss_of(model, step).backward()
@@ -163,7 +203,13 @@ def averages():
         statistics = [model[1].running_mean.tolist(), model[1].running_var.tolist()]
     after = values_of(model)
     run.end()
-    return {"before": before, "average": average, "after": after, "local": local, "statistics": statistics}
+    return {
+        "before": before,
+        "average": average,
+        "after": after,
+        "local": local,
+        "statistics": statistics,
+    }
 
 
 def resume(method, stop=17, **settings):
@@ -172,21 +218,32 @@ def resume(method, stop=17, **settings):
     run = Run(method, steps=STEPS, **settings).train(stop)
     checkpoint = run.checkpoint()
     run.end()
-    return full, Run(method, make_model(seed=7), checkpoint=checkpoint, steps=STEPS, **settings).train(STEPS - stop).end()
+    return full, Run(
+        method, make_model(seed=7), checkpoint=checkpoint, steps=STEPS, **settings
+    ).train(STEPS - stop).end()
 
 
 def moments(optimizer, policy, steps=11):
-    """Return the optimizer's step count and moments after each step. Step 8 ends with an average."""
+    """Return the optimizer's step count and moments after each step.
+
+    Step 8 ends with an average.
+    """
     run, history = Run(tacit.LocalSGD(period=8), optimizer=optimizer, optimizer_state=policy), []
     for _ in range(steps):
         state = run.train(1).optimizer.state[run.model[0].weight]
-        history.append([float(state.get("step", -1)), *(float(state[name].sum()) for name in state if name != "step")])
+        history.append(
+            [
+                float(state.get("step", -1)),
+                *(float(state[name].sum()) for name in state if name != "step"),
+            ]
+        )
     run.end()
     return history
 
 
 def use_optimizer_features():
     """Use a scheduler, a closure and add_param_group."""
+
     def closure():
         optimizer.zero_grad()
         loss = loss_of(model, 0)
@@ -201,14 +258,21 @@ def use_optimizer_features():
         for _ in range(10):
             losses.append(optimizer.step(closure).item())
             schedule.step()
-    return {"losses": losses, "lrs": [group["lr"] for group in optimizer.param_groups], "model": values_of(model)}
+    return {
+        "losses": losses,
+        "lrs": [group["lr"] for group in optimizer.param_groups],
+        "model": values_of(model),
+    }
 
 
 def train_over_tcp_and_group(methods, steps=STEPS):
     results = {}
     for method in methods:
         fixed = {"schedule": "every(2)"} if method == "auto" else {}  # independent of clocks
-        results[method] = [train_with_tacit(method, norm=True, steps=steps, backend=name, **fixed) for name in ("tcp", "torch")]
+        results[method] = [
+            train_with_tacit(method, norm=True, steps=steps, backend=name, **fixed)
+            for name in ("tcp", "torch")
+        ]
     return results
 
 
@@ -257,4 +321,6 @@ def held_out_loss(function, **kwargs):
     model = make_model()
     with torch.no_grad():
         torch.nn.utils.vector_to_parameters(torch.tensor(values), model.parameters())
-        return sum(float(loss_of(model, 10_000 + k, rank_of_data=0, size=64)) for k in range(20)) / 20
+        return (
+            sum(float(loss_of(model, 10_000 + k, rank_of_data=0, size=64)) for k in range(20)) / 20
+        )

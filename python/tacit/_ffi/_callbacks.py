@@ -1,4 +1,6 @@
-"""Mirrors the callback structs of include/tacit/device.h, and passes exceptions and signals across the library."""
+"""Mirrors the callback structs of include/tacit/device.h, and passes exceptions and signals across
+the library.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +27,40 @@ class Range(ctypes.Structure):
 
 
 class SparseTerm(ctypes.Structure):
-    _fields_ = [("first", _size), ("size", _size), ("group_size", _size), ("levels", _size), ("weight", ctypes.c_float),
-                ("data", _pointer)]
+    _fields_ = [
+        ("first", _size),
+        ("size", _size),
+        ("group_size", _size),
+        ("levels", _size),
+        ("weight", ctypes.c_float),
+        ("data", _pointer),
+    ]
 
 
 class Piece(ctypes.Structure):
-    _fields_ = [("first", _size), ("size", _size), ("model", _pointer), ("shared", _pointer), ("residual", _pointer),
-                ("base", _pointer), ("share", ctypes.c_float), ("offsets", ctypes.POINTER(SparseTerm)), ("offset_count", _size)]
+    _fields_ = [
+        ("first", _size),
+        ("size", _size),
+        ("model", _pointer),
+        ("shared", _pointer),
+        ("residual", _pointer),
+        ("base", _pointer),
+        ("share", ctypes.c_float),
+        ("offsets", ctypes.POINTER(SparseTerm)),
+        ("offset_count", _size),
+    ]
 
 
 class Rows(ctypes.Structure):
-    _fields_ = [("tensor", _size), ("first", _size), ("rows", _size), ("columns", _size), ("share", ctypes.c_float),
-                ("others", _pointer), ("own", _pointer)]
+    _fields_ = [
+        ("tensor", _size),
+        ("first", _size),
+        ("rows", _size),
+        ("columns", _size),
+        ("share", ctypes.c_float),
+        ("others", _pointer),
+        ("own", _pointer),
+    ]
 
 
 class PassKind(enum.IntEnum):
@@ -44,12 +68,27 @@ class PassKind(enum.IntEnum):
 
 
 class Pass(ctypes.Structure):
-    _fields_ = [("kind", _int), ("own", ctypes.POINTER(SparseTerm)), ("mean", ctypes.POINTER(SparseTerm)), ("own_count", _size),
-                ("mean_count", _size), ("total_samples", ctypes.c_longlong), ("matrices", ctypes.POINTER(Rows)),
-                ("matrix_count", _size), ("factor", ctypes.c_float), ("decay", ctypes.c_float), ("share", ctypes.c_float),
-                ("lead", ctypes.c_float), ("has_unsent_work", _int), ("sample_indices", ctypes.POINTER(_size)),
-                ("sample_count", _size), ("samples", _pointer), ("squared_norm", ctypes.c_double), ("codec_s", ctypes.c_double),
-                ("work", _native.Work)]
+    _fields_ = [
+        ("kind", _int),
+        ("own", ctypes.POINTER(SparseTerm)),
+        ("mean", ctypes.POINTER(SparseTerm)),
+        ("own_count", _size),
+        ("mean_count", _size),
+        ("total_samples", ctypes.c_longlong),
+        ("matrices", ctypes.POINTER(Rows)),
+        ("matrix_count", _size),
+        ("factor", ctypes.c_float),
+        ("decay", ctypes.c_float),
+        ("share", ctypes.c_float),
+        ("lead", ctypes.c_float),
+        ("has_unsent_work", _int),
+        ("sample_indices", ctypes.POINTER(_size)),
+        ("sample_count", _size),
+        ("samples", _pointer),
+        ("squared_norm", ctypes.c_double),
+        ("codec_s", ctypes.c_double),
+        ("work", _native.Work),
+    ]
 
 
 def _callback(*arguments: type) -> type:
@@ -73,6 +112,7 @@ def _guarded(function: Callable[..., Status | None]) -> Callable[..., Status]:
         except BaseException as error:
             _native.callback_errors.append(error)
             return Status.CALLBACK
+
     return call
 
 
@@ -80,35 +120,64 @@ def moment_callback(read: Callable[[int, int], None]) -> object:
     return _callback(_size, _pointer)(_guarded(read))
 
 
-_copy, _transfer = _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer)), _callback(_int, _pointer, _size)
+_copy, _transfer = (
+    _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer)),
+    _callback(_int, _pointer, _size),
+)
 
 
 class Storage(_Callbacks):
-    _fields_ = [("struct_size", _size), ("user", _pointer), ("read", _copy), ("write", _copy), ("synchronize", _callback()),
-                ("run_pass", _callback(ctypes.POINTER(Pass)))]
+    _fields_ = [
+        ("struct_size", _size),
+        ("user", _pointer),
+        ("read", _copy),
+        ("write", _copy),
+        ("synchronize", _callback()),
+        ("run_pass", _callback(ctypes.POINTER(Pass))),
+    ]
 
 
 class Network(_Callbacks):
-    _fields_ = [("struct_size", _size), ("user", _pointer), ("rank", _int), ("size", _int), ("send", _transfer),
-                ("receive", _transfer), ("abort", _callback())]
+    _fields_ = [
+        ("struct_size", _size),
+        ("user", _pointer),
+        ("rank", _int),
+        ("size", _int),
+        ("send", _transfer),
+        ("receive", _transfer),
+        ("abort", _callback()),
+    ]
 
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
-_deferred: dict[int, Callable[[int, FrameType | None], object]] = {}  # repeated signals coalesce, as in the kernel
+_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGALRM,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+# Repeated signals coalesce, as in the kernel.
+_deferred: dict[int, Callable[[int, FrameType | None], object]] = {}
 
 
 @contextlib.contextmanager
 def deferring_signals() -> Iterator[None]:
     """Postpone Python's signal handlers until the interrupt callback is polled or the block ends.
 
-    Otherwise a pending handler runs on entry to the next callback, before its `try` block. ctypes would discard an exception
-    such as KeyboardInterrupt, and the library would continue as if the callback had done its work.
+    Otherwise a pending handler runs on entry to the next callback, before its `try` block. ctypes
+    would discard an exception such as KeyboardInterrupt, and the library would continue as if the
+    callback had done its work.
     """
     numbers = _SIGNALS if threading.current_thread() is threading.main_thread() else ()
-    handlers = {int(number): handler for number in numbers if callable(handler := signal.getsignal(number))}
+    handlers = {
+        int(number): handler for number in numbers if callable(handler := signal.getsignal(number))
+    }
     try:
         for number in handlers:
-            signal.signal(number, lambda received, _: _deferred.setdefault(received, handlers[received]))
+            signal.signal(
+                number, lambda received, _: _deferred.setdefault(received, handlers[received])
+            )
         yield
     finally:
         for number, handler in handlers.items():
@@ -126,7 +195,10 @@ def _run_deferred_handlers() -> None:
 
 
 def _poll_signals() -> Generator[int, object, None]:
-    """Yield whether a signal handler has raised. A generator resumes inside its `try` block, which a function cannot."""
+    """Yield whether a signal handler has raised.
+
+    A generator resumes inside its `try` block, which a function cannot.
+    """
     interrupted = 0
     while True:
         try:

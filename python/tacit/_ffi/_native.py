@@ -75,13 +75,24 @@ class MethodFlag(enum.IntFlag):
 
 
 class Work(ctypes.Structure):
-    _fields_ = [("steps", ctypes.c_long), ("samples", ctypes.c_longlong), ("lr_sum", ctypes.c_double),
-                ("step_s", ctypes.c_double), ("overhead_s", ctypes.c_double), ("job_batch_size", ctypes.c_longlong)]
+    _fields_ = [
+        ("steps", ctypes.c_long),
+        ("samples", ctypes.c_longlong),
+        ("lr_sum", ctypes.c_double),
+        ("step_s", ctypes.c_double),
+        ("overhead_s", ctypes.c_double),
+        ("job_batch_size", ctypes.c_longlong),
+    ]
 
 
 class Tensor(ctypes.Structure):
-    _fields_ = [("name", ctypes.c_char_p), ("data", ctypes.c_void_p), ("rows", ctypes.c_size_t),
-                ("columns", ctypes.c_size_t), ("dtype", ctypes.c_int)]
+    _fields_ = [
+        ("name", ctypes.c_char_p),
+        ("data", ctypes.c_void_p),
+        ("rows", ctypes.c_size_t),
+        ("columns", ctypes.c_size_t),
+        ("dtype", ctypes.c_int),
+    ]
 
 
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
@@ -92,48 +103,97 @@ PROGRAM = _PACKAGE / "bin" / "tacit"
 
 def _load() -> ctypes.CDLL:
     """Load the library that TACIT_LIBRARY names, or else the bundled one."""
-    path = os.environ.get("TACIT_LIBRARY") or min(map(str, _PACKAGE.glob("libtacit_c.so*")), default=None)
+    path = os.environ.get("TACIT_LIBRARY") or min(
+        map(str, _PACKAGE.glob("libtacit_c.so*")), default=None
+    )
     if path is None:
-        raise Error(f"{_PACKAGE} contains no libtacit_c.so; install the package with pip, or set TACIT_LIBRARY to the path of "
-                    "the library, such as build/release/src/libtacit_c.so")
+        raise Error(
+            f"{_PACKAGE} contains no libtacit_c.so; install the package with pip, or set "
+            "TACIT_LIBRARY to the path of the library, such as build/release/src/libtacit_c.so"
+        )
     library = ctypes.CDLL(path)
     if library.tacit_abi() != ABI:
-        raise Error(f"{path} has ABI version {library.tacit_abi()}, but this package requires {ABI}; install both from the "
-                    "same release")
-    pointer, text, integer, size, real = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int, ctypes.c_size_t, ctypes.c_double
+        raise Error(
+            f"{path} has ABI version {library.tacit_abi()}, but this package requires {ABI}; "
+            "install both from the same release"
+        )
+    pointer, text, integer, size, real = (
+        ctypes.c_void_p,
+        ctypes.c_char_p,
+        ctypes.c_int,
+        ctypes.c_size_t,
+        ctypes.c_double,
+    )
     library.tacit_version.restype = library.tacit_last_error.restype = text
-    library.tacit_close.restype = library.tacit_encode_sparse.restype = library.tacit_decode_sparse.restype = None
+    library.tacit_close.restype = library.tacit_encode_sparse.restype = (
+        library.tacit_decode_sparse.restype
+    ) = None
     library.tacit_send_piece.restype = real
     library.tacit_total_samples.restype = ctypes.c_longlong
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
-        "set": (text, text), "bind": (integer, integer, pointer, size), "set_interrupt_callback": (InterruptCallback, pointer),
-        "set_storage": (pointer,), "set_network": (pointer,), "start": (), "rank": (), "size": (),
-        "generation": (), "get_gradient_mode": (), "step_flags": (),
-        "stats": (pointer,), "warning_count": (), "begin_step": (real, real, integer), "end_step": (), "end_step_async": (),
-        "gradient_ready": (size, pointer), "fingerprint_batch": (real,),
-        "average_model": (), "restore_model": (), "save": (text,), "load": (text,), "end": (),
+        "set": (text, text),
+        "bind": (integer, integer, pointer, size),
+        "set_interrupt_callback": (InterruptCallback, pointer),
+        "set_storage": (pointer,),
+        "set_network": (pointer,),
+        "start": (),
+        "rank": (),
+        "size": (),
+        "generation": (),
+        "get_gradient_mode": (),
+        "step_flags": (),
+        "stats": (pointer,),
+        "warning_count": (),
+        "begin_step": (real, real, integer),
+        "end_step": (),
+        "end_step_async": (),
+        "gradient_ready": (size, pointer),
+        "fingerprint_batch": (real,),
+        "average_model": (),
+        "restore_model": (),
+        "save": (text,),
+        "load": (text,),
+        "end": (),
         "request_leave": (),
-        "exit_barrier": (real,), "close": (), "report_work": (pointer,), "total_samples": (), "exchange_status": (text, pointer),
-        "copy_shared_model": (pointer, size), "method_flags": (), "poll": (), "encode_sparse": (pointer,),
-        "decode_sparse": (size, size, pointer), "send_piece": (pointer,), "set_moment_callback": (pointer, pointer)}
+        "exit_barrier": (real,),
+        "close": (),
+        "report_work": (pointer,),
+        "total_samples": (),
+        "exchange_status": (text, pointer),
+        "copy_shared_model": (pointer, size),
+        "method_flags": (),
+        "poll": (),
+        "encode_sparse": (pointer,),
+        "decode_sparse": (size, size, pointer),
+        "send_piece": (pointer,),
+        "set_moment_callback": (pointer, pointer),
+    }
     for name, arguments in arguments_after_session.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library
 
 
 library = _load()
-callback_errors: list[BaseException] = []  # raised in callbacks; exceptions cannot propagate through the library
+# Raised in callbacks; exceptions cannot propagate through the library.
+callback_errors: list[BaseException] = []
 EXCEPTIONS: dict[int, type[Error]] = {
-    Status.INVALID_ARGUMENT: ConfigError, Status.TIMEOUT: TimeoutError, Status.PEER_LOST: PeerLostError}
+    Status.INVALID_ARGUMENT: ConfigError,
+    Status.TIMEOUT: TimeoutError,
+    Status.PEER_LOST: PeerLostError,
+}
 
 
 def check(result: int) -> int:
     """Return the result of a C function, or raise the exception for its status."""
     cause = callback_errors.pop(0) if callback_errors else None
     callback_errors.clear()
-    if cause is not None and (not isinstance(cause, Exception) or (isinstance(cause, Error) and result == Status.CALLBACK)):
+    if cause is not None and (
+        not isinstance(cause, Exception) or (isinstance(cause, Error) and result == Status.CALLBACK)
+    ):
         raise cause  # such as KeyboardInterrupt
     if result < 0:
-        raise EXCEPTIONS.get(result, Error)(library.tacit_last_error().decode(errors="replace")) from cause
+        raise EXCEPTIONS.get(result, Error)(
+            library.tacit_last_error().decode(errors="replace")
+        ) from cause
     return result

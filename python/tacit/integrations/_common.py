@@ -12,7 +12,10 @@ from ..torch._sites._site import Site, plain_optimizers
 
 
 class Wrapper:
-    """Replaces a method of one object until `remove`. The replacement receives the original as its first argument."""
+    """Replaces a method of one object until `remove`.
+
+    The replacement receives the original as its first argument.
+    """
 
     def __init__(self, owner: object, name: str, replacement: Callable[..., Any]) -> None:
         self._attributes, self._name, self._previous = vars(owner), name, vars(owner).get(name)
@@ -25,12 +28,17 @@ class Wrapper:
 
 
 def shard_or_warn(site: Site, loader: Any, seed: int = 0, skips: bool = False) -> bool:
-    """Shard a framework's loader if that is possible, and return whether it is. For `skips`, see `Data.shard_loader`."""
+    """Shard a framework's loader if that is possible, and return whether it is.
+
+    For `skips`, see `Data.shard_loader`.
+    """
     if site._launch.count > 1:  # the framework has divided it among all ranks
         return False
     try:
         if not isinstance(loader, torch.utils.data.DataLoader):
-            raise UnshardableError("it is not a DataLoader; give each site its own data or random seed instead")
+            raise UnshardableError(
+                "it is not a DataLoader; give each site its own data or random seed instead"
+            )
         site._check_stepped()
         site._data.shard_loader(loader, seed, skips)
         site._catch_up()
@@ -41,23 +49,45 @@ def shard_or_warn(site: Site, loader: Any, seed: int = 0, skips: bool = False) -
         return False
 
 
-def site_saved_with_optimizer(model: torch.nn.Module, optimizer: Any, state: Any, **options: Any) -> Site:
-    """Return a site for a framework that saves only its progress. A backend's state is saved in the optimizer's."""
+def site_saved_with_optimizer(
+    model: torch.nn.Module, optimizer: Any, state: Any, **options: Any
+) -> Site:
+    """Return a site for a framework that saves only its progress.
+
+    A backend's state is saved in the optimizer's.
+    """
     plain = plain_optimizers(optimizer)[0]
     site = Site(model, optimizer, state=plain.param_groups[0].pop("tacit", state), **options)
-    site._hooks.append(plain.register_state_dict_post_hook(lambda _, saved: saved["param_groups"][0].update(
-        {"tacit": site.state_dict()} if site.session and site.holds_shared_model else {})))
+    site._hooks.append(
+        plain.register_state_dict_post_hook(
+            lambda _, saved: saved["param_groups"][0].update(
+                {"tacit": site.state_dict()} if site.session and site.holds_shared_model else {}
+            )
+        )
+    )
     return site
 
 
 def check_step_counter(site: Site, step: int) -> None:
-    """Warn if a framework has resumed at a step that would make it stop well before the job is finished."""
-    if site._steps and site._ranks.rank == 0 and min(step, site._steps) > site.step + 0.05 * site._steps:
-        warn(f"the trainer resumes at step {step} of {site._steps}, but the job is at step {site.step}, so this site may stop "
-             "before the job is finished; use the total batch size of the site that wrote the checkpoint")
+    """Warn if a framework has resumed at a step that would make it stop well before the job is
+    finished.
+    """
+    if (
+        site._steps
+        and site._ranks.rank == 0
+        and min(step, site._steps) > site.step + 0.05 * site._steps
+    ):
+        warn(
+            f"the trainer resumes at step {step} of {site._steps}, but the job is at step "
+            f"{site.step}, so this site may stop before the job is finished; use the total batch "
+            "size of the site that wrote the checkpoint"
+        )
 
 
 def check_best_checkpoint(site: Site, own: str) -> None:
-    """Warn if this site was absent when the others saved the job's best checkpoint. `own` describes this site's best one."""
+    """Warn if this site was absent when the others saved the job's best checkpoint.
+
+    `own` describes this site's best one.
+    """
     if (best := site.agree(own, "best checkpoint")) != own and site.rank == 0:
         warn(f"this site lacks the job's best checkpoint so far, {best}; copy it from another site")

@@ -24,8 +24,16 @@ from ._common import Wrapper, shard_or_warn, site_saved_with_optimizer
 _STATE_FILE = "tacit.json"
 
 
-def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: torch.optim.Optimizer, loader: Any,
-                 scheduler: Any = None, *, resume_from: str | os.PathLike[str] | None = None, **options: Any) -> Site:
+def prepare_site(
+    accelerator: Accelerator,
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: Any,
+    scheduler: Any = None,
+    *,
+    resume_from: str | os.PathLike[str] | None = None,
+    **options: Any,
+) -> Site:
     """Make an Accelerate script one site of a job, and divide the loader's batches among the sites.
 
     ```python
@@ -33,7 +41,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
     site = prepare_site(accelerator, model, optimizer, loader, scheduler, steps=10_000)
     ```
 
-    From then on, `accelerator.save_state` stores the shared model. Evaluate within `site.shared_model()`.
+    From then on, `accelerator.save_state` stores the shared model. Evaluate within
+    `site.shared_model()`.
 
     Args:
         accelerator: The accelerator.
@@ -41,8 +50,8 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         optimizer: The prepared optimizer.
         loader: The prepared training DataLoader.
         scheduler: The prepared scheduler, which then follows the progress of all sites.
-        resume_from: A directory from `accelerator.save_state`, which is loaded first. Without FSDP or DeepSpeed, the script may
-            instead call `accelerator.load_state` before this function.
+        resume_from: A directory from `accelerator.save_state`, which is loaded first. Without FSDP
+            or DeepSpeed, the script may instead call `accelerator.load_state` before this function.
         **options: Arguments of `tacit.torch.Site`.
 
     Returns:
@@ -53,31 +62,56 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
         accelerator.load_state(os.fspath(resume_from))
         path = pathlib.Path(resume_from, _STATE_FILE)
         state = json.loads(path.read_text()) if path.exists() else None
-    elif accelerator.distributed_type in ("FSDP", "DEEPSPEED") and "state" not in options and _has_stepped(model, optimizer):
-        raise ConfigError("the optimizer has taken steps, but the job's progress is unknown; pass the checkpoint as `resume_from` "
-                          "instead of calling accelerator.load_state, or pass state=None to start a new job")
+    elif (
+        accelerator.distributed_type in ("FSDP", "DEEPSPEED")
+        and "state" not in options
+        and _has_stepped(model, optimizer)
+    ):
+        raise ConfigError(
+            "the optimizer has taken steps, but the job's progress is unknown; pass the "
+            "checkpoint as `resume_from` instead of calling accelerator.load_state, or pass "
+            "state=None to start a new job"
+        )
     if "batch_size" not in options:
         try:
             size = loader.total_batch_size
         except AttributeError:  # as for an IterableDataset
-            raise ConfigError("pass batch_size, the samples that one process trains on per optimizer step") from None
-        options["batch_size"] = size // accelerator.num_processes * accelerator.gradient_accumulation_steps
+            raise ConfigError(
+                "pass batch_size, the samples that one process trains on per optimizer step"
+            ) from None
+        options["batch_size"] = (
+            size // accelerator.num_processes * accelerator.gradient_accumulation_steps
+        )
     schedulers = scheduler if isinstance(scheduler, (list, tuple)) else [scheduler]
-    options = {"scheduler": [_unwrap(one, accelerator) for one in schedulers if one], "state": state} | options
+    options = {
+        "scheduler": [_unwrap(one, accelerator) for one in schedulers if one],
+        "state": state,
+    } | options
     site = site_saved_with_optimizer(model, optimizer, **options)
-    skips = (accelerator.gradient_accumulation_steps > 1 and accelerator.gradient_state.sync_with_dataloader
-             and accelerator.distributed_type != "DEEPSPEED" and hasattr(loader, "end_of_dataloader"))
+    skips = (
+        accelerator.gradient_accumulation_steps > 1
+        and accelerator.gradient_state.sync_with_dataloader
+        and accelerator.distributed_type != "DEEPSPEED"
+        and hasattr(loader, "end_of_dataloader")
+    )
     shard_or_warn(site, loader, skips=skips)
-    SkipBatchSampler.__iter__ = _rest_of_epoch  # the script may have imported `skip_first_batches` by name
+    # The script may have imported `skip_first_batches` by name.
+    SkipBatchSampler.__iter__ = _rest_of_epoch
     if skips and site._data.selection:
         _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
 
-    # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may have saved them too.
+    # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may
+    # have saved them too.
     @functools.wraps(save_state)
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
-        with site.shared_model(only_rank_0=not (site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node)):
-            # The optimizer's state carries the job's progress, for a script that calls `load_state` itself.
+        with site.shared_model(
+            only_rank_0=not (
+                site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node
+            )
+        ):
+            # The optimizer's state carries the job's progress, for a script that calls `load_state`
+            # itself.
             group = site._replica.optimizers[0].param_groups[0]
             if site.holds_shared_model and not site._replica.is_sharded:
                 group["tacit"] = site._progress_dict()
@@ -86,7 +120,9 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
             finally:
                 group.pop("tacit", None)
             on_each_node = accelerator.project_configuration.save_on_each_node
-            if (accelerator.is_local_main_process if on_each_node else accelerator.is_main_process) and site.holds_shared_model:
+            if (
+                accelerator.is_local_main_process if on_each_node else accelerator.is_main_process
+            ) and site.holds_shared_model:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site._progress_dict()))
         return directory
 
@@ -95,16 +131,35 @@ def prepare_site(accelerator: Accelerator, model: torch.nn.Module, optimizer: to
 
 
 class _DividedSteps:
-    """Makes a prepared loader yield only this site's micro-batches, and the accelerator accumulate as many, until `remove`."""
+    """Makes a prepared loader yield only this site's micro-batches, and the accelerator accumulate
+    as many, until `remove`.
+    """
 
-    def __init__(self, accelerator: Accelerator, site: Site, loader: Any, selection: Selection) -> None:
-        self._accelerator, self._loader, self._selection, self._omissions = accelerator, loader, selection, site._data.omissions
+    def __init__(
+        self, accelerator: Accelerator, site: Site, loader: Any, selection: Selection
+    ) -> None:
+        self._accelerator, self._loader, self._selection, self._omissions = (
+            accelerator,
+            loader,
+            selection,
+            site._data.omissions,
+        )
         self._class, self._count = type(loader), accelerator.gradient_accumulation_steps
-        _set_class(loader, type(self._class.__name__, (self._class,), {"__iter__": lambda own: self._batches(own)}))
-        self._omissions.update(accumulation="the script must accumulate its gradients with accelerator.accumulate()",
-                               batches="the script must iterate over the loader, or over accelerator.skip_first_batches(loader)")
-        site._hooks += [self, Wrapper(accelerator, "accumulate", self._accumulate),
-                        Wrapper(accelerator, "skip_first_batches", self._skip_first_batches)]
+        _set_class(
+            loader,
+            type(
+                self._class.__name__, (self._class,), {"__iter__": lambda own: self._batches(own)}
+            ),
+        )
+        self._omissions.update(
+            accumulation="the script must accumulate its gradients with accelerator.accumulate()",
+            batches="the script must iterate over the loader, or over accelerator.skip_first_batches(loader)",
+        )
+        site._hooks += [
+            self,
+            Wrapper(accelerator, "accumulate", self._accumulate),
+            Wrapper(accelerator, "skip_first_batches", self._skip_first_batches),
+        ]
 
     def remove(self) -> None:
         _set_class(self._loader, self._class)
@@ -117,7 +172,9 @@ class _DividedSteps:
     def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0) -> Any:
         if dataloader is not self._loader:
             return original(dataloader, num_batches)
-        _set_class(rest := original(dataloader, num_batches - num_batches % self._count), type(dataloader))
+        _set_class(
+            rest := original(dataloader, num_batches - num_batches % self._count), type(dataloader)
+        )
         return rest
 
     def _batches(self, loader: Any) -> Iterator[Any]:
@@ -136,7 +193,9 @@ class _DividedSteps:
 
 
 def _rest_of_epoch(self: SkipBatchSampler) -> Iterator[list[int]]:
-    """A site's sampler already starts at the job's position, so the rest of an epoch consists of its first batches."""
+    """A site's sampler already starts at the job's position, so the rest of an epoch consists of
+    its first batches.
+    """
     inner = getattr(self.batch_sampler, "batch_sampler", self.batch_sampler)
     if isinstance(getattr(inner, "sampler", None), (CommonOrder, SiteSampler)):
         return itertools.islice(self.batch_sampler, max(0, self.total_length - self.skip_batches))
@@ -150,7 +209,8 @@ def _has_stepped(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> bo
 
 
 def _set_class(loader: Any, new: type) -> None:
-    vars(object)["__class__"].__set__(loader, new)  # a prepared loader hides this attribute behind a property
+    # A prepared loader hides this attribute behind a property.
+    vars(object)["__class__"].__set__(loader, new)
 
 
 def _unwrap(scheduler: Any, accelerator: Accelerator) -> Any:
@@ -165,7 +225,11 @@ class _Scheduler:
 
     def __init__(self, prepared: AcceleratedScheduler, accelerator: Accelerator) -> None:
         self._inner = prepared.scheduler
-        self._ticks = accelerator.num_processes if prepared.step_with_optimizer and not prepared.split_batches else 1
+        self._ticks = (
+            accelerator.num_processes
+            if prepared.step_with_optimizer and not prepared.split_batches
+            else 1
+        )
 
     @property
     def last_epoch(self) -> int:

@@ -14,7 +14,9 @@ from ..torch._device import _binder, _group
 
 
 class HookState:
-    """The state of `comm_hook`. By default, float32 and bfloat16 gradients are sent during the backward pass.
+    """The state of `comm_hook`.
+
+    By default, float32 and bfloat16 gradients are sent during the backward pass.
 
     ```python
     state = HookState(model, "powersgd")
@@ -23,12 +25,14 @@ class HookState:
 
     Args:
         model: The model, with or without its DDP wrapper.
-        method: A method that exchanges only gradients, such as `Synchronous(compression="int8")`. It runs over
-            torch.distributed. To choose another backend, pass a `Session` that has not been started.
+        method: A method that exchanges only gradients, such as `Synchronous(compression="int8")`.
+            It runs over torch.distributed. To choose another backend, pass a `Session` that has not
+            been started.
 
     Attributes:
         session: The underlying session. Call its `end` after the last step.
-        lr: The current learning rate. If the script updates it, error-feedback residuals are rescaled when it changes.
+        lr: The current learning rate. If the script updates it, error-feedback residuals are
+            rescaled when it changes.
 
     Raises:
         ConfigError: The method is invalid, or lets the ranks' models differ.
@@ -39,7 +43,9 @@ class HookState:
         self.session = method if isinstance(method, Session) else Session(method)
         self.lr = 1.0
         self._parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._positions: dict[torch.Tensor, int] = {p: k for k, p in enumerate(self._parameters.values())}
+        self._positions: dict[torch.Tensor, int] = {
+            p: k for k, p in enumerate(self._parameters.values())
+        }
         self._buckets: list[tuple[torch.Tensor, torch.futures.Future[torch.Tensor]]] = []
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}
         if not isinstance(method, Session):
@@ -49,8 +55,10 @@ class HookState:
         self.session.start()
         if self.session.gradient_mode != GradientMode.ONLY:
             self.session.end()
-            raise ConfigError("a DDP hook requires a method that exchanges only gradients; for other methods, use "
-                              "tacit.torch.Site")
+            raise ConfigError(
+                "a DDP hook requires a method that exchanges only gradients; for other methods, "
+                "use tacit.torch.Site"
+            )
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return this rank's state, including its error-feedback residuals."""
@@ -60,7 +68,8 @@ class HookState:
         """Resume from a saved state. All ranks must call this after the same step.
 
         Args:
-            state_dict: The result of `state_dict` in a job with the same method and number of ranks.
+            state_dict: The result of `state_dict` in a job with the same method and number of
+                ranks.
 
         Raises:
             Error: The state is corrupt or belongs to another method.
@@ -69,11 +78,16 @@ class HookState:
 
     def _add(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         buffer = bucket.buffer()
-        future: torch.futures.Future[torch.Tensor] = torch.futures.Future(devices=[buffer.device] if buffer.is_cuda else None)
+        future: torch.futures.Future[torch.Tensor] = torch.futures.Future(
+            devices=[buffer.device] if buffer.is_cuda else None
+        )
         self._buckets.append((buffer, future))
         self._gradients.update(zip(bucket.parameters(), bucket.gradients()))
         # The library reads only the gradients that are ready.
-        self._binder.bind(Role.GRADIENTS, {name: self._gradients.get(p, p) for name, p in self._parameters.items()})
+        self._binder.bind(
+            Role.GRADIENTS,
+            {name: self._gradients.get(p, p) for name, p in self._parameters.items()},
+        )
         if bucket.is_last():
             self._average()
             return future
@@ -82,7 +96,10 @@ class HookState:
         return future
 
     def _average(self) -> None:
-        """Average the gradients in place. If any rank's are not finite, all become NaN, so that GradScaler skips the step."""
+        """Average the gradients in place.
+
+        If any rank's are not finite, all become NaN, so that GradScaler skips the step.
+        """
         valid = self.session.begin_step(self.lr)
         if valid:
             valid = StepFlag.GRADIENT_EXCLUDED not in self.session.step_flags
@@ -94,7 +111,9 @@ class HookState:
 
 # DDP compares these annotations with the types, so this module must not postpone their evaluation.
 def comm_hook(state: HookState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """Average a bucket of gradients. Pass this function to `DistributedDataParallel.register_comm_hook`.
+    """Average a bucket of gradients.
+
+    Pass this function to `DistributedDataParallel.register_comm_hook`.
 
     Args:
         state: The state that was registered with the hook.

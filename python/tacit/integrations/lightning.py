@@ -22,7 +22,9 @@ from ..torch._sites._schedulers import advance
 from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn
 
 # Lightning is published under two names, whose classes cannot be mixed.
-if "lightning.pytorch" not in sys.modules and ("pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")):
+if "lightning.pytorch" not in sys.modules and (
+    "pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")
+):
     from pytorch_lightning import Callback, LightningModule, Trainer
 else:
     from lightning.pytorch import Callback, LightningModule, Trainer
@@ -35,11 +37,13 @@ class SiteCallback(Callback):
     trainer = Trainer(max_steps=10_000, callbacks=[SiteCallback(join="first.example.org")])
     ```
 
-    The sites divide each batch, and take the steps that the Trainer would alone. Validation and checkpoints use the shared model,
-    which is also the model after `fit`. The Trainer's loggers receive `Site.stats`.
+    The sites divide each batch, and take the steps that the Trainer would alone. Validation and
+    checkpoints use the shared model, which is also the model after `fit`. The Trainer's loggers
+    receive `Site.stats`.
 
     Args:
-        **options: Arguments of `tacit.torch.Site`. `batch_size` is required unless the DataLoader has one.
+        **options: Arguments of `tacit.torch.Site`. `batch_size` is required unless the DataLoader
+            has one.
 
     Attributes:
         site: The site, from the start of training.
@@ -57,45 +61,81 @@ class SiteCallback(Callback):
         """Join the job."""
         loader: Any = trainer.train_dataloader
         if not (getattr(loader, "batch_size", None) or "batch_size" in self._options):
-            raise ConfigError("SiteCallback needs a DataLoader with a batch size or else `batch_size`")
+            raise ConfigError(
+                "SiteCallback needs a DataLoader with a batch size or else `batch_size`"
+            )
         if trainer.strategy.handles_gradient_accumulation:
-            raise ConfigError("the DeepSpeed strategy would not save the shared model; use DDP or ModelParallelStrategy")
+            raise ConfigError(
+                "the DeepSpeed strategy would not save the shared model; use DDP or "
+                "ModelParallelStrategy"
+            )
         configs = trainer.lr_scheduler_configs
-        per_step = [c.scheduler for c in configs if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau]
+        per_step = [
+            c.scheduler
+            for c in configs
+            if c.interval == "step" and c.frequency == 1 and not c.reduce_on_plateau
+        ]
         count = len(trainer.optimizers)  # the Trainer counts the steps of each
-        steps = min(trainer.estimated_stepping_batches, trainer.max_steps // count if trainer.max_steps > 0 else math.inf)
+        steps = min(
+            trainer.estimated_stepping_batches,
+            trainer.max_steps // count if trainer.max_steps > 0 else math.inf,
+        )
         options: dict[str, Any] = {
-            "batch_size": (getattr(loader, "batch_size", None) or 0) * trainer.accumulate_grad_batches,
+            "batch_size": (getattr(loader, "batch_size", None) or 0)
+            * trainer.accumulate_grad_batches,
             "steps": int(steps) if 0 < steps < math.inf else None,
-            "scheduler": per_step + [c.scheduler for c in configs if isinstance(c.scheduler, ReduceLROnPlateau)],
+            "scheduler": per_step
+            + [c.scheduler for c in configs if isinstance(c.scheduler, ReduceLROnPlateau)],
             "state": self._resumed,
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers, **options | self._options)
-        if self.site._driver.preemption and trainer._signal_connector._original_handlers.get(signal.SIGTERM) == signal.SIG_DFL:
-            self.site._driver.preemption.install(instead_of=signal.getsignal(signal.SIGTERM))  # Lightning's loses the last update
+        if (
+            self.site._driver.preemption
+            and trainer._signal_connector._original_handlers.get(signal.SIGTERM) == signal.SIG_DFL
+        ):
+            # Lightning's loses the last update.
+            self.site._driver.preemption.install(instead_of=signal.getsignal(signal.SIGTERM))
         self._loader, self._steps, self._skipped = None, None, 0
         # Callbacks that act on a metric must see the agreed value.
-        vars(trainer)["callbacks"] = sorted(vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor"))
+        vars(trainer)["callbacks"] = sorted(
+            vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor")
+        )
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
         if self.site._driver.progress.skipped.steps and math.isfinite(trainer.num_training_batches):
-            _start_epoch(trainer, self.site.step // math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches))
+            _start_epoch(
+                trainer,
+                self.site.step
+                // math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches),
+            )
         check_step_counter(self.site, trainer.global_step // count)
-        if len(configs) > len(per_step) and not (self.site._data.selection or self.site._launch.is_divided):
-            warn("only schedulers with the interval 'step' follow the progress of all sites; others count this site's steps")
+        if len(configs) > len(per_step) and not (
+            self.site._data.selection or self.site._launch.is_divided
+        ):
+            warn(
+                "only schedulers with the interval 'step' follow the progress of all sites; "
+                "others count this site's steps"
+            )
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Divide the dataset among the sites, whenever the Trainer has a new loader."""
         assert self.site is not None
         previous, self._loader = self._loader, trainer.train_dataloader
-        takes_iterator = "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters
-        skips = self._steps is not None or (trainer.accumulate_grad_batches > 1 and not takes_iterator)
+        takes_iterator = (
+            "dataloader_iter"
+            in inspect.signature(trainer.lightning_module.training_step).parameters
+        )
+        skips = self._steps is not None or (
+            trainer.accumulate_grad_batches > 1 and not takes_iterator
+        )
         if self._loader is not previous and shard_or_warn(self.site, self._loader, skips=skips):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
             if skips and self.site._data.selection and not self._steps:
                 self._steps = _DividedSteps(trainer, self.site, self.site._data.selection)
 
-    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
+    ) -> None:
         """Record the first batches, because `training_step` need not call the module's `forward`."""
         assert self.site is not None
         self.site._fingerprint(pl_module, (batch,), {})
@@ -104,58 +144,84 @@ class SiteCallback(Callback):
         """Report the loss, which any GradScaler has already scaled."""
         if self.site is not None and self.site._uses_loss:
             scaler = getattr(trainer.precision_plugin, "scaler", None)
-            scale = (scaler.get_scale() if scaler else 1) * (self._steps.loss_scale if self._steps else 1)
+            scale = (scaler.get_scale() if scaler else 1) * (
+                self._steps.loss_scale if self._steps else 1
+            )
             self.site.report_loss(loss * trainer.accumulate_grad_batches / scale)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Follow the job's step, log its statistics, and stop when it is finished."""
         assert self.site is not None
-        if self.site._data.selection and not (self.site.finished or trainer.fit_loop._should_accumulate()):
+        if self.site._data.selection and not (
+            self.site.finished or trainer.fit_loop._should_accumulate()
+        ):
             previous, self._skipped = self._skipped, self.site._driver.progress.skipped.steps
             if self._skipped > previous:
                 _skip_steps(trainer, self._skipped - previous)
-            if trainer.global_step == self.site.step + 1 and len(trainer.optimizers) == 1:  # GradScaler has skipped the optimizer
+            # GradScaler has skipped the optimizer.
+            if trainer.global_step == self.site.step + 1 and len(trainer.optimizers) == 1:
                 self.site._count_step()
-        if trainer._logger_connector.should_update_logs and not trainer.fit_loop._should_accumulate():
+        if (
+            trainer._logger_connector.should_update_logs
+            and not trainer.fit_loop._should_accumulate()
+        ):
             for logger in trainer.loggers if self.site.stats() else ():
-                logger.log_metrics({f"tacit/{name}": value for name, value in self.site.stats().items()},
-                                   trainer.fit_loop.epoch_loop._batches_that_stepped)
+                logger.log_metrics(
+                    {f"tacit/{name}": value for name, value in self.site.stats().items()},
+                    trainer.fit_loop.epoch_loop._batches_that_stepped,
+                )
         if self.site.finished:
             trainer.should_stop = True
-            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # each site would continue on its own
+            # Each site would continue on its own.
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
             self.site.end()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Switch to the shared model."""
         if self.site is not None:
-            self._shared.enter_context(self.site.shared_model(synchronize=bool(_monitored(trainer))))
+            self._shared.enter_context(
+                self.site.shared_model(synchronize=bool(_monitored(trainer)))
+            )
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Agree on the metrics that select checkpoints or stop training, and return to this site's own model."""
+        """Agree on the metrics that select checkpoints or stop training, and return to this site's
+        own model.
+        """
         if self.site is not None and self.site._data.selection and not self.site.finished:
             for name in sorted(_monitored(trainer) & trainer.callback_metrics.keys()):
                 metric = trainer.callback_metrics[name]
                 with torch.inference_mode():
                     metric.fill_(self.site.agree(float(metric), name))
             if getattr(checkpoint := trainer.checkpoint_callback, "monitor", None):
-                check_best_checkpoint(self.site, f"that with the score {checkpoint.best_model_score}")
+                check_best_checkpoint(
+                    self.site, f"that with the score {checkpoint.best_model_score}"
+                )
         self._shared.close()
 
-    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
         """Replace the checkpoint's weights with those of the shared model."""
         if self.site is None:
             return
         # After an exception, the other ranks may be gone.
-        with self.site.shared_model(only_rank_0=trainer.interrupted and not self.site._needs_all_ranks(),
-                                    synchronize=not trainer.interrupted and bool(_monitored(trainer))):
+        with self.site.shared_model(
+            only_rank_0=trainer.interrupted and not self.site._needs_all_ranks(),
+            synchronize=not trainer.interrupted and bool(_monitored(trainer)),
+        ):
             if not self.site.holds_shared_model:
                 return
-            key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
-            checkpoint[key] = {name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
-                               for name, value in trainer.strategy.lightning_module_state_dict().items()}
+            # See WeightAveraging.
+            key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"
+            checkpoint[key] = {
+                name: value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
+                for name, value in trainer.strategy.lightning_module_state_dict().items()
+            }
             checkpoint["tacit"] = self.site.state_dict()
 
-    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
         """Read the job's progress."""
         self._resumed = checkpoint.get("tacit")
 
@@ -164,24 +230,32 @@ class SiteCallback(Callback):
         assert self.site is not None
         self.site.end()
 
-    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
         """Leave the job."""
         if self.site is not None:
             self.site.close()
 
 
 class _DividedSteps:
-    """Makes a Trainer compute only this site's micro-batches. One comes last, where DDP averages the gradients.
+    """Makes a Trainer compute only this site's micro-batches.
 
-    It fetches all micro-batches of a step at once, and then stands in for the Trainer's data fetcher.
+    One comes last, where DDP averages the gradients.
+
+    It fetches all micro-batches of a step at once, and then stands in for the Trainer's data
+    fetcher.
     """
 
     def __init__(self, trainer: Any, site: Site, selection: Selection) -> None:
         self._trainer, self._loop, self._selection = trainer, trainer.fit_loop.epoch_loop, selection
         self._pending: list[Any] = []  # None for another site's
         self.loss_scale, self.done = 1.0, False
-        site._hooks += [Wrapper(self._loop, "advance", self._advance), Wrapper(self._loop, "reset", self._reset),
-                        Wrapper(self._loop.automatic_optimization, "_training_step", self._training_step)]
+        site._hooks += [
+            Wrapper(self._loop, "advance", self._advance),
+            Wrapper(self._loop, "reset", self._reset),
+            Wrapper(self._loop.automatic_optimization, "_training_step", self._training_step),
+        ]
 
     def __next__(self) -> Any:
         self.done = self._trainer.fit_loop._data_fetcher.done and len(self._pending) == 1
@@ -194,7 +268,8 @@ class _DividedSteps:
     def _advance(self, original: Callable[[Any], None], fetcher: Any) -> None:
         loop = self._loop
         was_validating = loop.restarting and loop._should_check_val_fx(fetcher)
-        if was_validating and (loop.val_loop.restarted_mid_evaluation or loop.restarted_on_last):  # it takes no batch
+        # It takes no batch.
+        if was_validating and (loop.val_loop.restarted_mid_evaluation or loop.restarted_on_last):
             return original(fetcher)
         self._pending = self._pending or self._fetch_step(fetcher)
         if self._pending[0] is not None:
@@ -203,20 +278,31 @@ class _DividedSteps:
         if was_validating:
             loop.val_loop.increment_progress_to_evaluation_end()
         loop.batch_progress.increment_by(1, False)
-        if zero_grad := loop.automatic_optimization._make_zero_grad_fn(loop.batch_idx, self._trainer.optimizers[0]):
+        if zero_grad := loop.automatic_optimization._make_zero_grad_fn(
+            loop.batch_idx, self._trainer.optimizers[0]
+        ):
             zero_grad()
 
     def _fetch_step(self, fetcher: Any) -> list[Any]:
-        accumulation, done = self._trainer.accumulate_grad_batches, self._loop.batch_progress.current.ready
+        accumulation, done = (
+            self._trainer.accumulate_grad_batches,
+            self._loop.batch_progress.current.ready,
+        )
         count = min(accumulation - done % accumulation, self._trainer.num_training_batches - done)
-        for _ in range(done % accumulation if count > 0 else 0):  # the Trainer has resumed within a step, but its loader has not
+        # The Trainer has resumed within a step, but its loader has not.
+        for _ in range(done % accumulation if count > 0 else 0):
             next(fetcher.iterator)
-        batches = list(itertools.islice(iter(fetcher.__next__, None), max(0, count)))  # iter(fetcher) would restart it
+        # iter(fetcher) would restart it.
+        batches = list(itertools.islice(iter(fetcher.__next__, None), max(0, count)))
         if not batches:
             raise StopIteration
         own = self._selection.micro_batches(len(batches))
         self.loss_scale = len(batches) / len(own)
-        return [*batches[own.start:own[-1]], *[None] * (len(batches) - len(own)), batches[own[-1]]]
+        return [
+            *batches[own.start : own[-1]],
+            *[None] * (len(batches) - len(own)),
+            batches[own[-1]],
+        ]
 
     def _training_step(self, original: Callable[..., Any], *args: Any) -> Any:
         result = original(*args)
@@ -226,20 +312,33 @@ class _DividedSteps:
 
 
 def _monitored(trainer: Any) -> set[str]:
-    return {callback.monitor for callback in trainer.callbacks if getattr(callback, "monitor", None)}
+    return {
+        callback.monitor for callback in trainer.callbacks if getattr(callback, "monitor", None)
+    }
 
 
 def _skip_steps(trainer: Any, steps: int) -> None:
-    """Advance the Trainer's counters at the end of a step, as if it had also taken those that this site has missed."""
-    loop, fetcher, length = trainer.fit_loop.epoch_loop, trainer.fit_loop._data_fetcher, trainer.num_training_batches
-    for progress in (loop.automatic_optimization.optim_progress.optimizer.step, loop.manual_optimization.optim_step_progress):
+    """Advance the Trainer's counters at the end of a step, as if it had also taken those that this
+    site has missed.
+    """
+    loop, fetcher, length = (
+        trainer.fit_loop.epoch_loop,
+        trainer.fit_loop._data_fetcher,
+        trainer.num_training_batches,
+    )
+    for progress in (
+        loop.automatic_optimization.optim_progress.optimizer.step,
+        loop.manual_optimization.optim_step_progress,
+    ):
         progress.total.increment_by(steps * len(trainer.optimizers))
     loop._batches_that_stepped += steps
     accumulation, done = trainer.accumulate_grad_batches, loop.batch_progress.current.ready
     if math.isinf(length):
         loop.batch_progress.increment_by(steps * accumulation, fetcher.done)
         return
-    epochs, step = divmod(math.ceil(done / accumulation) + steps - 1, math.ceil(length / accumulation))
+    epochs, step = divmod(
+        math.ceil(done / accumulation) + steps - 1, math.ceil(length / accumulation)
+    )
     batches = min((step + 1) * accumulation, length)
     trainer.fit_loop.epoch_progress.increment_by(epochs)
     loop.batch_progress.increment_by(batches - done, batches == length)

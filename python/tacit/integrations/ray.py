@@ -17,7 +17,9 @@ _FILE = "checkpoint.pt"
 _ordinals = itertools.count()
 
 
-def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **options: Any) -> tuple[Site, Callable[..., None]]:
+def prepare_site(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, **options: Any
+) -> tuple[Site, Callable[..., None]]:
     """Restore the run's latest checkpoint, if any, and make its workers one site of a job.
 
     ```python
@@ -33,13 +35,21 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         **options: Arguments of `tacit.torch.Site`.
 
     Returns:
-        The site, and a replacement for `ray.train.report(metrics)` that also stores a checkpoint. That is a file "checkpoint.pt"
-            with the shared "model", and the states of the "optimizer", "scheduler" and "site".
+        The site, and a replacement for `ray.train.report(metrics)` that also stores a checkpoint.
+            That is a file "checkpoint.pt" with the shared "model", and the states of the
+            "optimizer", "scheduler" and "site".
     """
-    objects: dict[str, Any] = {"model": unwrap(model), "optimizer": optimizer, "scheduler": options.get("scheduler")}
+    objects: dict[str, Any] = {
+        "model": unwrap(model),
+        "optimizer": optimizer,
+        "scheduler": options.get("scheduler"),
+    }
     objects = {name: value for name, value in objects.items() if value is not None}
     if not all(hasattr(value, "state_dict") for value in objects.values()):
-        raise TypeError("prepare_site saves one optimizer and one scheduler; for several, create a tacit.torch.Site")
+        raise TypeError(
+            "prepare_site saves one optimizer and one scheduler; for several, create a "
+            "tacit.torch.Site"
+        )
     saved = {}
     if checkpoint := ray.train.get_checkpoint():
         with checkpoint.as_directory() as directory:
@@ -47,7 +57,8 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         for name, value in objects.items():
             value.load_state_dict(saved[name])
     options.setdefault("state", saved.get("site"))
-    default_name = _next_job_name()  # even if it is unused, so that later sites keep their names after a restart
+    # Even if it is unused, so that later sites keep their names after a restart.
+    default_name = _next_job_name()
     starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
     if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
         options.setdefault("job_name", default_name)
@@ -57,17 +68,25 @@ def prepare_site(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **opt
         with site.shared_model(), tempfile.TemporaryDirectory() as directory:
             is_first = ray.train.get_context().get_world_rank() == 0
             if is_first:
-                torch.save({name: value.state_dict() for name, value in {**objects, "site": site}.items()},
-                           pathlib.Path(directory, _FILE))
-            ray.train.report(metrics, checkpoint=ray.train.Checkpoint.from_directory(directory) if is_first else None)
+                torch.save(
+                    {name: value.state_dict() for name, value in {**objects, "site": site}.items()},
+                    pathlib.Path(directory, _FILE),
+                )
+            ray.train.report(
+                metrics,
+                checkpoint=ray.train.Checkpoint.from_directory(directory) if is_first else None,
+            )
 
     return site, report
 
 
 def _next_job_name() -> str | None:
-    """Return a name that is unique but repeats when Ray restarts the workers, if this release of Ray identifies its runs."""
+    """Return a name that is unique but repeats when Ray restarts the workers, if this release of
+    Ray identifies its runs.
+    """
     try:
         from ray.train.v2._internal.execution.context import get_train_context
+
         return f"ray-{get_train_context().train_run_context.run_id[:8]}-{next(_ordinals)}"
     except (ImportError, AttributeError, RuntimeError):
         return None

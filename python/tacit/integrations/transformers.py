@@ -19,7 +19,13 @@ from .._errors import ConfigError, warn
 from ..torch import Site
 from ..torch._replica._shards import uncopied
 from ..torch._sites._batches import Selection, micro_batch_size, split_micro_batches
-from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn, site_saved_with_optimizer
+from ._common import (
+    Wrapper,
+    check_best_checkpoint,
+    check_step_counter,
+    shard_or_warn,
+    site_saved_with_optimizer,
+)
 
 
 class SiteCallback(TrainerCallback, ExportableState):
@@ -29,9 +35,9 @@ class SiteCallback(TrainerCallback, ExportableState):
     trainer = Trainer(model, arguments, train_dataset=dataset, callbacks=[SiteCallback(join="first.example.org")])
     ```
 
-    The sites divide each batch, and take the steps that `arguments` specifies. Evaluations and checkpoints use the shared model,
-    which is also the model after `train`. The Trainer's logs include `Site.stats`. List this callback after any that request an
-    evaluation or a checkpoint.
+    The sites divide each batch, and take the steps that `arguments` specifies. Evaluations and
+    checkpoints use the shared model, which is also the model after `train`. The Trainer's logs
+    include `Site.stats`. List this callback after any that request an evaluation or a checkpoint.
 
     Args:
         **options: Arguments of `tacit.torch.Site`.
@@ -42,7 +48,8 @@ class SiteCallback(TrainerCallback, ExportableState):
 
     def __init__(self, **options: Any) -> None:
         self._options = options
-        self._shared = contextlib.ExitStack()  # open from a request to evaluate or save until the next step
+        # Open from a request to evaluate or save until the next step.
+        self._shared = contextlib.ExitStack()
         self._steps: _DividedSteps | None = None
         self.site: Site | None = None
 
@@ -50,26 +57,55 @@ class SiteCallback(TrainerCallback, ExportableState):
         """Return what the Trainer stores with a checkpoint."""
         is_saved = self.site is not None and self.site.holds_shared_model
         if self.site is not None and not is_saved:
-            warn("this checkpoint has this site's own weights, not the shared model; list SiteCallback after the other callbacks")
-        return {"args": {}, "attributes": {}, "site": self.site._progress_dict() if self.site and is_saved else None}
+            warn(
+                "this checkpoint has this site's own weights, not the shared model; list "
+                "SiteCallback after the other callbacks"
+            )
+        return {
+            "args": {},
+            "attributes": {},
+            "site": self.site._progress_dict() if self.site and is_saved else None,
+        }
 
-    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
         """Join the job."""
         if args.restore_callback_states_from_checkpoint:
-            raise ConfigError("restore_callback_states_from_checkpoint would discard the arguments of SiteCallback; turn it off")
-        saved = state.stateful_callbacks.setdefault(type(self).__name__, {}) if state.global_step > 0 else None
+            raise ConfigError(
+                "restore_callback_states_from_checkpoint would discard the arguments of "
+                "SiteCallback; turn it off"
+            )
+        saved = (
+            state.stateful_callbacks.setdefault(type(self).__name__, {})
+            if state.global_step > 0
+            else None
+        )
         # The state's batch size may be that of the site that wrote the checkpoint.
-        self._steps, self._metric = None, "eval_" + (args.metric_for_best_model or "").removeprefix("eval_")
+        self._steps, self._metric = (
+            None,
+            "eval_" + (args.metric_for_best_model or "").removeprefix("eval_"),
+        )
         size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
         batch_size = size * args.gradient_accumulation_steps
-        resumed = (saved or {}).get("site") or {"samples": state.global_step * batch_size * args.world_size}
+        resumed = (saved or {}).get("site") or {
+            "samples": state.global_step * batch_size * args.world_size
+        }
         scheduler = objects["lr_scheduler"]
         follows = type(scheduler).__name__ != "GreedyLR"  # which follows a metric
-        options: dict[str, Any] = {"batch_size": batch_size, "steps": state.max_steps, "scheduler": scheduler if follows else None,
-                                   "state": resumed}
-        self.site = site_saved_with_optimizer(objects["model"], objects["optimizer"], **options | self._options)
+        options: dict[str, Any] = {
+            "batch_size": batch_size,
+            "steps": state.max_steps,
+            "scheduler": scheduler if follows else None,
+            "state": resumed,
+        }
+        self.site = site_saved_with_optimizer(
+            objects["model"], objects["optimizer"], **options | self._options
+        )
         if self.site._uses_loss:
-            self.site._hooks.append(uncopied(objects["model"].register_forward_hook(self._report_loss)))
+            self.site._hooks.append(
+                uncopied(objects["model"].register_forward_hook(self._report_loss))
+            )
         trainer, loader = _calling_trainer(), objects["train_dataloader"]
         self.site._hooks.append(Wrapper(trainer, "log", self._log))
         if selection := _divide(self.site, args, micro_batch_size(loader)):
@@ -77,15 +113,23 @@ class SiteCallback(TrainerCallback, ExportableState):
             self._steps = _DividedSteps(trainer, self.site, selection, loader)
             return
         check_step_counter(self.site, state.global_step)
-        if shard_or_warn(self.site, loader, args.seed if args.data_seed is None else args.data_seed):
+        if shard_or_warn(
+            self.site, loader, args.seed if args.data_seed is None else args.data_seed
+        ):
             args.ignore_data_skip = True  # the sampler already starts at the job's position
 
-    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
         """Return to this site's own model."""
         self._shared.close()
 
-    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Stop when the job is finished, and switch to the shared model if the Trainer is about to evaluate or save."""
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        """Stop when the job is finished, and switch to the shared model if the Trainer is about to
+        evaluate or save.
+        """
         assert self.site is not None
         if self._steps and not self._steps.follow_job(state, control):
             return
@@ -96,28 +140,43 @@ class SiteCallback(TrainerCallback, ExportableState):
         if control.should_training_stop:
             self.on_train_end(args, state, control)
         elif control.should_evaluate or control.should_save:
-            self._shared.enter_context(self.site.shared_model(synchronize=bool(args.metric_for_best_model)))
+            self._shared.enter_context(
+                self.site.shared_model(synchronize=bool(args.metric_for_best_model))
+            )
 
     on_epoch_end = on_step_end
 
-    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
         """Warn if this site was absent when the others saved the job's best checkpoint."""
         if self.site and self._steps and args.load_best_model_at_end:
             check_best_checkpoint(self.site, f"that of step {state.best_global_step}")
 
-    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
-        """End at the Trainer's summary, because `load_best_model_at_end` loads weights before `on_train_end`."""
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
+        """End at the Trainer's summary, because `load_best_model_at_end` loads weights before
+        `on_train_end`.
+        """
         if "train_runtime" in objects["logs"]:
             self.on_train_end(args, state, control)
 
-    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
         """Wait for the other sites."""
         assert self.site is not None
         self._shared.close()
         self.site.end()
 
-    def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """Change the logs before any callback sees them. Those of an evaluation are also its result."""
+    def _log(
+        self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any
+    ) -> None:
+        """Change the logs before any callback sees them.
+
+        Those of an evaluation are also its result.
+        """
         assert self.site is not None
         if self._steps and self._metric in logs:
             logs[self._metric] = self.site.agree(float(logs[self._metric]), "metric")
@@ -126,25 +185,40 @@ class SiteCallback(TrainerCallback, ExportableState):
         log(logs, *args, **kwargs)
 
     def _report_loss(self, model: Any, _inputs: object, outputs: Any) -> None:
-        if self.site is not None and model.training and isinstance(outputs, dict) and outputs.get("loss") is not None:
+        if (
+            self.site is not None
+            and model.training
+            and isinstance(outputs, dict)
+            and outputs.get("loss") is not None
+        ):
             self.site.report_loss(outputs["loss"])
 
 
 class _DividedSteps:
-    """Makes a Trainer compute only this site's micro-batches, and pass over the steps that the job has taken without it."""
+    """Makes a Trainer compute only this site's micro-batches, and pass over the steps that the job
+    has taken without it.
+    """
 
     def __init__(self, trainer: Trainer, site: Site, selection: Selection, loader: Any) -> None:
         self._trainer, self._site, self._selection = trainer, site, selection
         self._own = self._skipped = 0  # micro-batches of this step
         self._steps_per_epoch = trainer.state.max_steps
         with contextlib.suppress(TypeError):  # a stream has no length
-            self._steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
+            self._steps_per_epoch = math.ceil(
+                len(loader) / trainer.args.gradient_accumulation_steps
+            )
         if trainer.state.global_step > site.step and not site.finished:
-            raise ConfigError(f"the trainer resumes at step {trainer.state.global_step}, but the job is at step {site.step}; use a "
-                              "checkpoint of this job with the same total batch size, or none")
+            raise ConfigError(
+                f"the trainer resumes at step {trainer.state.global_step}, but the job is at step "
+                f"{site.step}; use a checkpoint of this job with the same total batch size, or "
+                "none"
+            )
         self._is_catching_up = False
-        site._hooks += [self, Wrapper(trainer, "get_batch_samples", self._get_batches),
-                        Wrapper(trainer, "training_step", self._training_step)]
+        site._hooks += [
+            self,
+            Wrapper(trainer, "get_batch_samples", self._get_batches),
+            Wrapper(trainer, "training_step", self._training_step),
+        ]
         logging.getLogger(Trainer.__module__).addFilter(self)
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -155,32 +229,50 @@ class _DividedSteps:
         logging.getLogger(Trainer.__module__).removeFilter(self)
 
     def follow_job(self, state: TrainerState, control: TrainerControl) -> bool:
-        """Update the Trainer's progress after a step or an epoch. Return False if it was passed over."""
-        if state.global_step > self._site.step and not self._site.finished:  # GradScaler has skipped the optimizer
+        """Update the Trainer's progress after a step or an epoch.
+
+        Return False if it was passed over.
+        """
+        # GradScaler has skipped the optimizer.
+        if state.global_step > self._site.step and not self._site.finished:
             self._site._count_step()
         state.epoch = state.global_step / self._steps_per_epoch
         if self._is_catching_up:
-            control.should_training_stop = control.should_evaluate = control.should_save = control.should_log = False
+            control.should_training_stop = control.should_evaluate = control.should_save = (
+                control.should_log
+            ) = False
         return not self._is_catching_up
 
-    def _get_batches(self, original: Callable[..., Any], loader: Iterator[Any], count: int, *args: Any) -> tuple[list[Any], Any]:
-        """Return all micro-batches, because the Trainer counts them. This site's come last, where DDP averages the gradients."""
+    def _get_batches(
+        self, original: Callable[..., Any], loader: Iterator[Any], count: int, *args: Any
+    ) -> tuple[list[Any], Any]:
+        """Return all micro-batches, because the Trainer counts them.
+
+        This site's come last, where DDP averages the gradients.
+        """
         batches, trainer = list(itertools.islice(loader, count)), self._trainer
         if not batches:
             return [], None
-        self._is_catching_up = trainer.state.global_step < min(self._site.step, trainer.state.max_steps - 1)
+        self._is_catching_up = trainer.state.global_step < min(
+            self._site.step, trainer.state.max_steps - 1
+        )
         if self._is_catching_up:
             trainer.state.global_step += 1
             trainer._globalstep_last_logged += 1  # the divisor of the logged loss
-            if hasattr(trainer, "_buffered_inputs"):  # GRPO's completions, and its position among them
-                vars(trainer).update(_buffered_inputs=None, _step=vars(trainer)["_step"] + len(batches))
+            # GRPO's completions, and its position among them.
+            if hasattr(trainer, "_buffered_inputs"):
+                vars(trainer).update(
+                    _buffered_inputs=None, _step=vars(trainer)["_step"] + len(batches)
+                )
             return [], None
         own = self._selection.micro_batches(len(batches))
         self._own, self._skipped = len(own), len(batches) - len(own)
-        selected, items = original(iter(batches[own.start:own.stop]), len(own), *args)
-        return batches[:own.start] + batches[own.stop:] + selected, items
+        selected, items = original(iter(batches[own.start : own.stop]), len(own), *args)
+        return batches[: own.start] + batches[own.stop :] + selected, items
 
-    def _training_step(self, original: Callable[..., torch.Tensor], *args: Any, **kwargs: Any) -> torch.Tensor:
+    def _training_step(
+        self, original: Callable[..., torch.Tensor], *args: Any, **kwargs: Any
+    ) -> torch.Tensor:
         self._trainer.current_gradient_accumulation_steps = self._own
         if self._skipped == 0:
             return original(*args, **kwargs)
@@ -189,10 +281,14 @@ class _DividedSteps:
 
 
 def _divide(site: Site, args: Any, size: int) -> Selection | None:
-    """The loader of GRPO yields the groups of a whole generation, which the trainer later cuts into equal micro-batches."""
+    """The loader of GRPO yields the groups of a whole generation, which the trainer later cuts into
+    equal micro-batches.
+    """
     generates = hasattr(args, "steps_per_generation")
     group_size = math.lcm(args.num_generations, args.steps_per_generation) if generates else 1
-    selection = site._data.divide(0 if size % group_size else size, may_skip=not generates, group_size=group_size)
+    selection = site._data.divide(
+        0 if size % group_size else size, may_skip=not generates, group_size=group_size
+    )
     site._catch_up()
     return selection
 

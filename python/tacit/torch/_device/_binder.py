@@ -1,4 +1,6 @@
-"""Binds PyTorch tensors to a session: directly if they are contiguous in host memory, and otherwise through callbacks."""
+"""Binds PyTorch tensors to a session: directly if they are contiguous in host memory, and otherwise
+through callbacks.
+"""
 
 from __future__ import annotations
 
@@ -30,25 +32,36 @@ class Storage:
         self.views: dict[tuple[int, int], FlatView] = {}
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
-        view, whole = self.views[source[0].role, source[0].index], range(source[0].first, source[0].first + buffer[0].size)
+        view, whole = (
+            self.views[source[0].role, source[0].index],
+            range(source[0].first, source[0].first + buffer[0].size),
+        )
         for span in pieces(whole):
             if (values := view.read(span, 0)) is not None:
                 _staging.copy(part(_staging.host_tensor(buffer[0]), whole, span), values)
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
-        view, whole = self.views[target[0].role, target[0].index], range(target[0].first, target[0].first + buffer[0].size)
+        view, whole = (
+            self.views[target[0].role, target[0].index],
+            range(target[0].first, target[0].first + buffer[0].size),
+        )
         for span in pieces(whole):
             values = torch.empty(len(span), dtype=torch.float32, device=view.device)
             _staging.copy(values, part(_staging.host_tensor(buffer[0]), whole, span))
             view.write(span, 0, values)
 
     def synchronize(self) -> None:
-        if (view := self.views.get((Role.PARAMETERS, 0))) is not None and view.device.type == "cuda":
+        if (
+            view := self.views.get((Role.PARAMETERS, 0))
+        ) is not None and view.device.type == "cuda":
             torch.cuda.current_stream(view.device).synchronize()
 
 
 class Binder:
-    """Binds tensors to a session that has not been started. `parameters` decide whether it accesses them in place."""
+    """Binds tensors to a session that has not been started.
+
+    `parameters` decide whether it accesses them in place.
+    """
 
     def __init__(self, session: Session, parameters: Iterable[torch.Tensor]) -> None:
         self._session, self._storage = session, Storage()
@@ -66,12 +79,18 @@ class Binder:
             self._session.bind(role, named, index)
         else:
             self._storage.views[role, index] = FlatView(named.values(), None)
-            shapes = [_arrays.make_tensor(name, tensor.shape, str(tensor.dtype), address=1) for name, tensor in named.items()]
+            shapes = [
+                _arrays.make_tensor(name, tensor.shape, str(tensor.dtype), address=1)
+                for name, tensor in named.items()
+            ]
             self._session._bind_tensors(role, shapes, index)
         self._layouts[role, index] = layout
 
     def release_gradients(self) -> None:
-        """Drop the references to the gradients, so that the script can free them. They must be bound again before use."""
+        """Drop the references to the gradients, so that the script can free them.
+
+        They must be bound again before use.
+        """
         for references in (self._session._bound, self._storage.views, self._layouts):
             references.pop((Role.GRADIENTS, 0), None)
 
@@ -87,5 +106,7 @@ def load_state(session: Session, state: torch.Tensor) -> bool:
     """Pass the result of `save_state` to `Session.load`."""
     with tempfile.TemporaryDirectory() as directory:
         data = state.cpu().contiguous()
-        (path := pathlib.Path(directory, "state")).write_bytes(_staging.host_memory(data.data_ptr(), data.nbytes))
+        (path := pathlib.Path(directory, "state")).write_bytes(
+            _staging.host_memory(data.data_ptr(), data.nbytes)
+        )
         return session.load(path)

@@ -21,11 +21,16 @@ _UNUSED_TAGS = range(1 << 20, (1 << 20) + 8)
 
 
 def close_gloo_connections(group: dist.ProcessGroup) -> None:
-    """Gloo ignores abort(), but closes all connections when a receive times out. The tag selects the network interface."""
+    """Gloo ignores abort(), but closes all connections when a receive times out.
+
+    The tag selects the network interface.
+    """
     for peer in set(range(group.size())) - {group.rank()}:
         for tag in _UNUSED_TAGS:
             with contextlib.suppress(RuntimeError):
-                group.recv([torch.empty(1, device="cpu")], peer, tag).wait(datetime.timedelta(milliseconds=1))
+                group.recv([torch.empty(1, device="cpu")], peer, tag).wait(
+                    datetime.timedelta(milliseconds=1)
+                )
 
 
 def destroy(group: dist.ProcessGroup | None) -> None:
@@ -35,7 +40,10 @@ def destroy(group: dist.ProcessGroup | None) -> None:
 
 
 def connect(session: Session) -> None:
-    """Give a session a new Gloo group of all ranks, because its messages are in host memory. Collective."""
+    """Give a session a new Gloo group of all ranks, because its messages are in host memory.
+
+    Collective.
+    """
     network = _callbacks.Network(_Network(), rank=dist.get_rank(), size=dist.get_world_size())
     session._callbacks.append(network)
     check(library.tacit_set_network(session._handle, ctypes.byref(network)))

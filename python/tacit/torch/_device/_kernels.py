@@ -1,6 +1,8 @@
-"""The steps of a pass of `auto`: in tensor operations, in C++ for host memory, and in Triton for GPUs.
+"""The steps of a pass of `auto`: in tensor operations, in C++ for host memory, and in Triton for
+GPUs.
 
-All implementations encode the same bytes and decode the same floats, so sites with different devices keep one shared model.
+All implementations encode the same bytes and decode the same floats, so sites with different
+devices keep one shared model.
 """
 
 from __future__ import annotations
@@ -33,18 +35,27 @@ class Change(NamedTuple):
 
 
 class TensorKernels:
-    """The implementation for any device. It follows src/runtime/kernels. All vectors are contiguous float32."""
+    """The implementation for any device.
+
+    It follows src/runtime/kernels. All vectors are contiguous float32.
+    """
 
     name = "tensor operations"
     piece = PIECE  # the best number of elements per call
 
-    def sender(self, update: Update, offsets: list[Term], share: float, results: torch.Tensor) -> Callable[[Piece], None]:
-        """Return a function that runs `TACIT_PASS_SEND` on a piece. `offsets` and `share` are as in `tacit_piece`.
+    def sender(
+        self, update: Update, offsets: list[Term], share: float, results: torch.Tensor
+    ) -> Callable[[Piece], None]:
+        """Return a function that runs `TACIT_PASS_SEND` on a piece.
+
+        `offsets` and `share` are as in `tacit_piece`.
 
         It adds the squared norm of the change to `results[0]`, and stores the samples after that.
         """
         windows = _runs(update.sample_indices)
-        weighted = [(matrix, matrix.excess(update.factor, results.device)) for matrix in update.matrices]
+        weighted = [
+            (matrix, matrix.excess(update.factor, results.device)) for matrix in update.matrices
+        ]
 
         def send(piece: Piece) -> None:
             span, model, shared, residual, rounded = piece
@@ -57,12 +68,16 @@ class TensorKernels:
                 matrix.add_scaled(excess, span, model, residual)
             for position, window in windows:
                 if common := overlap(span, window):
-                    part(results[1 + position:], window, common).copy_(part(model, span, common))
+                    part(results[1 + position :], window, common).copy_(part(model, span, common))
             for term in update.own:
                 if overlap(span, term.span):
                     self.encode(term.covering(span), residual)
-            self.restart(Change(model, self.add_all(update.mean, span, shared), residual, update.share), update.lead)
+            self.restart(
+                Change(model, self.add_all(update.mean, span, shared), residual, update.share),
+                update.lead,
+            )
             self.add_all(update.own, span, model)
+
         return send
 
     def add_all(self, terms: list[Term], span: range, total: torch.Tensor) -> torch.Tensor:
@@ -72,14 +87,19 @@ class TensorKernels:
         return total
 
     def accumulate(self, change: Change, factor: float, decay: float) -> torch.Tensor:
-        """Set `residual = factor * change + decay * residual` and `after = change`. Return the squared norm of that."""
+        """Set `residual = factor * change + decay * residual` and `after = change`.
+
+        Return the squared norm of that.
+        """
         after, before, residual, share = change
         after -= (share * residual).add_(before)
         residual.mul_(decay).add_(after, alpha=factor)
         return after.dot(after)
 
     def restart(self, change: Change, lead: float) -> None:
-        """Subtract `lead * after` from the residual, and then set `after` so that the change is zero."""
+        """Subtract `lead * after` from the residual, and then set `after` so that the change is
+        zero.
+        """
         after, before, residual, share = change
         torch.mul(residual.sub_(after, alpha=lead), share, out=after).add_(before)
 
@@ -89,11 +109,17 @@ class TensorKernels:
         for span, groups, data in _equal_blocks(term):
             bits = part(values, term.span, span).view(torch.int32)
             bits = pad(bits, (0, -len(span) % layout.group_size)).view(len(data), -1, groups)
-            inverted_rows = 0x3ff - _indices(layout.group_size, bits)[:, None]
-            scales, codes = _quantize((bits & 0x7ffff800 | inverted_rows << 1 | (bits < 0)).amax(1), layout.levels)
-            planes = (pad(codes, (0, -groups % 8))[:, None] >> _indices(layout.code_bits, bits)[:, None]).byte() & 1
+            inverted_rows = 0x3FF - _indices(layout.group_size, bits)[:, None]
+            scales, codes = _quantize(
+                (bits & 0x7FFFF800 | inverted_rows << 1 | (bits < 0)).amax(1), layout.levels
+            )
+            planes = (
+                pad(codes, (0, -groups % 8))[:, None] >> _indices(layout.code_bits, bits)[:, None]
+            ).byte() & 1
             data[:, :SCALE_BYTES] = scales.view(torch.uint8)[:, SCALE_BYTES:]
-            data[:, SCALE_BYTES:] = (planes.view(len(data), -1, 8) << _indices(8, data)).sum(2, dtype=torch.uint8)
+            data[:, SCALE_BYTES:] = (planes.view(len(data), -1, 8) << _indices(8, data)).sum(
+                2, dtype=torch.uint8
+            )
         self.add(Term(term.span, -1, layout, term.data, True), term.span, values)
 
     def add(self, term: Term, span: range, total: torch.Tensor) -> None:
@@ -101,48 +127,99 @@ class TensorKernels:
         layout = term.layout
         for blocks, groups, data in _equal_blocks(term.covering(span).uploaded(total.device)):
             scales = pad(data[:, :SCALE_BYTES], (SCALE_BYTES, 0)).view(torch.float32) * term.weight
-            planes = (data[:, SCALE_BYTES:, None] >> _indices(8, data) & 1).view(len(data), layout.code_bits, -1).short()
-            codes = (planes << _indices(layout.code_bits, planes)[:, None]).sum(1, dtype=torch.int32)[:, :groups]
+            planes = (
+                (data[:, SCALE_BYTES:, None] >> _indices(8, data) & 1)
+                .view(len(data), layout.code_bits, -1)
+                .short()
+            )
+            codes = (planes << _indices(layout.code_bits, planes)[:, None]).sum(
+                1, dtype=torch.int32
+            )[:, :groups]
             multiples = (codes >> 1).clamp(max=layout.levels)
             within = ((codes >> 1) - multiples) * groups + _indices(groups, codes)
-            indices = within + _indices(len(data), codes)[:, None] * layout.block_size + (blocks.start - span.start)
-            is_sent = (multiples > 0) & (within < len(blocks) // len(data)) & (indices >= 0) & (indices < len(span))
+            indices = (
+                within
+                + _indices(len(data), codes)[:, None] * layout.block_size
+                + (blocks.start - span.start)
+            )
+            is_sent = (
+                (multiples > 0)
+                & (within < len(blocks) // len(data))
+                & (indices >= 0)
+                & (indices < len(span))
+            )
             values = scales * multiples.where(codes & 1 == 0, -multiples)
-            total.index_add_(0, indices.clamp(0, len(span) - 1).flatten(), values.where(is_sent, -0.0).flatten())
+            total.index_add_(
+                0, indices.clamp(0, len(span) - 1).flatten(), values.where(is_sent, -0.0).flatten()
+            )
 
 
 class HostKernels(TensorKernels):
     name = "C++"
     piece = 1 << 19  # stays in the cache
 
-    def sender(self, update: Update, offsets: list[Term], share: float, results: torch.Tensor) -> Callable[[Piece], None]:
-        own, mean, earlier = ((_callbacks.SparseTerm * len(terms))(*map(Term.native, terms))
-                              for terms in (update.own, update.mean, offsets))
-        matrices = (_callbacks.Rows * len(update.matrices))(*(matrix.native() for matrix in update.matrices))
+    def sender(
+        self, update: Update, offsets: list[Term], share: float, results: torch.Tensor
+    ) -> Callable[[Piece], None]:
+        own, mean, earlier = (
+            (_callbacks.SparseTerm * len(terms))(*map(Term.native, terms))
+            for terms in (update.own, update.mean, offsets)
+        )
+        matrices = (_callbacks.Rows * len(update.matrices))(
+            *(matrix.native() for matrix in update.matrices)
+        )
         indices = (ctypes.c_size_t * len(update.sample_indices))(*update.sample_indices)
-        native = _callbacks.Pass(own=own, own_count=len(own), mean=mean, mean_count=len(mean), matrices=matrices,
-                                 matrix_count=len(matrices), factor=update.factor, decay=update.decay, share=update.share,
-                                 lead=update.lead, sample_indices=indices, sample_count=len(indices),
-                                 samples=results[1:].data_ptr())
+        native = _callbacks.Pass(
+            own=own,
+            own_count=len(own),
+            mean=mean,
+            mean_count=len(mean),
+            matrices=matrices,
+            matrix_count=len(matrices),
+            factor=update.factor,
+            decay=update.decay,
+            share=update.share,
+            lead=update.lead,
+            sample_indices=indices,
+            sample_count=len(indices),
+            samples=results[1:].data_ptr(),
+        )
         native.owners = update, offsets  # of the memory that it points to
 
         def send(piece: Piece) -> None:
             span, model, shared, residual, rounded = piece
-            base = (shared.data_ptr(), share, earlier, len(earlier)) if rounded is None else (rounded.data_ptr(), 0, None, 0)
-            vectors = _callbacks.Piece(span.start, len(span), model.data_ptr(), shared.data_ptr(), residual.data_ptr(), *base)
+            base = (
+                (shared.data_ptr(), share, earlier, len(earlier))
+                if rounded is None
+                else (rounded.data_ptr(), 0, None, 0)
+            )
+            vectors = _callbacks.Piece(
+                span.start,
+                len(span),
+                model.data_ptr(),
+                shared.data_ptr(),
+                residual.data_ptr(),
+                *base,
+            )
             results[0].add_(library.tacit_send_piece(ctypes.byref(native), ctypes.byref(vectors)))
+
         return send
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         library.tacit_encode_sparse(ctypes.byref(term.native()), values.data_ptr())
 
     def add(self, term: Term, span: range, total: torch.Tensor) -> None:
-        library.tacit_decode_sparse(ctypes.byref(term.native()), span.start, len(span), total.data_ptr())
+        library.tacit_decode_sparse(
+            ctypes.byref(term.native()), span.start, len(span), total.data_ptr()
+        )
 
 
 @functools.cache
 def kernels_for(device: torch.device) -> TensorKernels:
-    """Return the fastest kernels that work on a device. Checking them also compiles them before the first round."""
+    """Return the fastest kernels that work on a device.
+
+    Checking them also compiles them before the first round.
+    """
     if device.type != "cuda" and os.environ.get("TRITON_INTERPRET") != "1":
         return TensorKernels()
     try:
@@ -158,11 +235,27 @@ def kernels_for(device: torch.device) -> TensorKernels:
 
 
 def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
-    vectors = torch.arange(3 * 1001, dtype=torch.float32, device="cpu").square().sin().view(3, -1).to(device)
+    vectors = (
+        torch.arange(3 * 1001, dtype=torch.float32, device="cpu")
+        .square()
+        .sin()
+        .view(3, -1)
+        .to(device)
+    )
     span, earlier = range(vectors.shape[1]), list[Term]()
     for layout in (Format(5), Format(1, 7)):
-        own = [Term(span, 0.3, layout, vectors.new_empty(layout.bytes(len(span)), dtype=torch.uint8), True)]
-        send = kernels.sender(Update(own, earlier, 1.25, 0.9, 0.15, 0.625, [], []), earlier, 0.1, vectors.new_zeros(1))
+        own = [
+            Term(
+                span,
+                0.3,
+                layout,
+                vectors.new_empty(layout.bytes(len(span)), dtype=torch.uint8),
+                True,
+            )
+        ]
+        send = kernels.sender(
+            Update(own, earlier, 1.25, 0.9, 0.15, 0.625, [], []), earlier, 0.1, vectors.new_zeros(1)
+        )
         send(Piece(span, *vectors))
         earlier = own
     return vectors.cpu()
@@ -171,30 +264,44 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
 def _runs(indices: list[int]) -> list[tuple[int, range]]:
     """Return the position and the values of each run of consecutive indices."""
     starts = [k for k, index in enumerate(indices) if k == 0 or index != indices[k - 1] + 1]
-    return [(low, range(indices[low], indices[high - 1] + 1)) for low, high in itertools.pairwise([*starts, len(indices)])]
+    return [
+        (low, range(indices[low], indices[high - 1] + 1))
+        for low, high in itertools.pairwise([*starts, len(indices)])
+    ]
 
 
 def _equal_blocks(term: Term) -> Iterator[tuple[range, int, torch.Tensor]]:
-    """Yield the elements, the groups per block and the bytes by block, for the whole blocks and then for a partial one."""
+    """Yield the elements, the groups per block and the bytes by block, for the whole blocks and
+    then for a partial one.
+    """
     count, rest = divmod(len(term.span), term.layout.block_size)
-    if whole := term.span[:len(term.span) - rest]:
+    if whole := term.span[: len(term.span) - rest]:
         yield whole, GROUPS, term.covering(whole).data.view(count, -1)
-    if partial := term.span[len(whole):]:
+    if partial := term.span[len(whole) :]:
         yield partial, ceil_div(rest, term.layout.group_size), term.covering(partial).data[None]
 
 
 def _quantize(keys: torch.Tensor, levels: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Return each block's scale, before its truncation to bfloat16, and each group's code."""
+
     def total(values: torch.Tensor) -> torch.Tensor:
         return values.sum(1, keepdim=True, dtype=torch.int32)
 
     exponent = (keys.amax(1, keepdim=True) >> 23).clamp(min=32)
-    unit, per_unit = ((field << 23).view(torch.float32) for field in (exponent - 15, 254 - (exponent - 15)))
-    sizes = ((keys & 0x7ffff800).view(torch.float32) * per_unit).where(exponent < 255, 0).int()
-    step = (total(sizes) // total(sizes > 0).clamp(min=1) if levels == 1 else sizes.amax(1, keepdim=True) // levels).clamp(min=1)
+    unit, per_unit = (
+        (field << 23).view(torch.float32) for field in (exponent - 15, 254 - (exponent - 15))
+    )
+    sizes = ((keys & 0x7FFFF800).view(torch.float32) * per_unit).where(exponent < 255, 0).int()
+    step = (
+        total(sizes) // total(sizes > 0).clamp(min=1)
+        if levels == 1
+        else sizes.amax(1, keepdim=True) // levels
+    ).clamp(min=1)
     multiples = ((2 * sizes + step) // (2 * step)).clamp(max=levels)
-    units = (total(multiples * sizes) // total(multiples * multiples).clamp(min=1)).clamp(max=0xffff // levels)
-    codes = ((~keys >> 1 & 0x3ff) + multiples) << 1 | keys & 1
+    units = (total(multiples * sizes) // total(multiples * multiples).clamp(min=1)).clamp(
+        max=0xFFFF // levels
+    )
+    codes = ((~keys >> 1 & 0x3FF) + multiples) << 1 | keys & 1
     return (units * unit).where(exponent < 255, torch.nan), codes * (multiples > 0)
 
 

@@ -8,7 +8,8 @@ import torch
 from ..._ffi._callbacks import Buffer
 
 _PIECE = 1 << 22  # elements per pinned buffer
-_MESSAGE_PIECE = 1 << 27  # the same for bytes; each piece of a message would make a round wait for the GPU
+# The same for bytes; each piece of a message would make a round wait for the GPU.
+_MESSAGE_PIECE = 1 << 27
 _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
 
 
@@ -25,7 +26,9 @@ def host_tensor(buffer: Buffer) -> torch.Tensor:
 
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a buffer from PyTorch's cache of pinned memory, which does not reuse it until its transfers have ended."""
+    """Return a buffer from PyTorch's cache of pinned memory, which does not reuse it until its
+    transfers have ended.
+    """
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
@@ -35,7 +38,9 @@ def _split(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
 
 def copy(whole_target: torch.Tensor, whole_source: torch.Tensor) -> None:
     """Copy a flat tensor on the current stream. On return, host memory is no longer in use."""
-    in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = collections.deque()
+    in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = (
+        collections.deque()
+    )
 
     def complete_oldest() -> None:
         transferred, target, staged = in_flight.popleft()

@@ -1,4 +1,6 @@
-"""Views of any range of a message of the `sparse` codec, whose bytes docs/reference/wire-format.md specifies."""
+"""Views of any range of a message of the `sparse` codec, whose bytes docs/reference/wire-format.md
+specifies.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +34,24 @@ class Format:
 
     def bytes(self, size: int) -> int:
         count, rest = divmod(ceil_div(size, self.group_size), GROUPS)
-        return (count + (rest > 0)) * SCALE_BYTES + (count * ceil_div(GROUPS, 8) + ceil_div(rest, 8)) * self.code_bits
+        return (count + (rest > 0)) * SCALE_BYTES + (
+            count * ceil_div(GROUPS, 8) + ceil_div(rest, 8)
+        ) * self.code_bits
 
 
 @dataclasses.dataclass(frozen=True)
 class Term:
-    """A multiple of consecutive blocks of a message; see `tacit_sparse_term`. Pickling leaves out the bytes."""
+    """A multiple of consecutive blocks of a message; see `tacit_sparse_term`.
+
+    Pickling leaves out the bytes.
+    """
 
     span: range  # of the model
     weight: float
     layout: Format
     data: torch.Tensor
-    is_uploaded: bool = False  # otherwise the bytes are in host memory, and move to a device piece by piece
+    # Otherwise the bytes are in host memory, and move to a device piece by piece.
+    is_uploaded: bool = False
 
     @staticmethod
     def view_of(term: SparseTerm) -> Term:
@@ -52,8 +60,14 @@ class Term:
         return Term(range(term.first, term.first + term.size), term.weight, layout, data)
 
     def native(self) -> SparseTerm:
-        return SparseTerm(self.span.start, len(self.span), self.layout.group_size, self.layout.levels, self.weight,
-                          self.data.data_ptr())
+        return SparseTerm(
+            self.span.start,
+            len(self.span),
+            self.layout.group_size,
+            self.layout.levels,
+            self.weight,
+            self.data.data_ptr(),
+        )
 
     def __reduce__(self) -> tuple[object, ...]:
         return Term, (self.span, self.weight, self.layout, self.data.to("meta"))
@@ -62,9 +76,25 @@ class Term:
         return Term(self.span, factor * self.weight, self.layout, self.data, self.is_uploaded)
 
     def allocated(self, device: torch.device, reusable: Iterable[Term] = ()) -> Term:
-        """Return undefined blocks like these on a device. They share the memory of a `reusable` term with the same blocks."""
-        data = next((term.data for term in reusable if (term.span, term.layout) == (self.span, self.layout)), None)
-        return Term(self.span, self.weight, self.layout, torch.empty_like(self.data, device=device) if data is None else data, True)
+        """Return undefined blocks like these on a device.
+
+        They share the memory of a `reusable` term with the same blocks.
+        """
+        data = next(
+            (
+                term.data
+                for term in reusable
+                if (term.span, term.layout) == (self.span, self.layout)
+            ),
+            None,
+        )
+        return Term(
+            self.span,
+            self.weight,
+            self.layout,
+            torch.empty_like(self.data, device=device) if data is None else data,
+            True,
+        )
 
     def uploaded(self, device: torch.device) -> Term:
         if self.is_uploaded:
@@ -78,9 +108,18 @@ class Term:
         if span.start <= self.span.start and self.span.stop <= span.stop:
             return self
         common, size = overlap(span, self.span), self.layout.block_size
-        low, high = ((common.start - self.span.start) // size, ceil_div(common.stop - self.span.start, size)) if common else (0, 0)
-        data = self.data[self.layout.bytes(low * size):self.layout.bytes(high * size)]
-        return Term(self.span[low * size:high * size], self.weight, self.layout, data, self.is_uploaded)
+        low, high = (
+            (
+                (common.start - self.span.start) // size,
+                ceil_div(common.stop - self.span.start, size),
+            )
+            if common
+            else (0, 0)
+        )
+        data = self.data[self.layout.bytes(low * size) : self.layout.bytes(high * size)]
+        return Term(
+            self.span[low * size : high * size], self.weight, self.layout, data, self.is_uploaded
+        )
 
 
 def ceil_div(a: int, b: int) -> int:

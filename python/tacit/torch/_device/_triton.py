@@ -1,6 +1,7 @@
 """The kernels for NVIDIA and AMD GPUs. They follow kernels/sparse_blocks.cpp.
 
-A program works on a tile of blocks by groups. Consecutive groups are adjacent in memory, so reading a row is coalesced.
+A program works on a tile of blocks by groups. Consecutive groups are adjacent in memory, so reading
+a row is coalesced.
 """
 # Triton would interpret annotations as the types of a kernel's arguments.
 # mypy: allow-untyped-defs, allow-untyped-decorators, allow-untyped-calls
@@ -26,30 +27,58 @@ class TritonKernels(TensorKernels):
 
     def accumulate(self, change: Change, factor: float, decay: float) -> torch.Tensor:
         squares = change.after.new_empty(ceil_div(len(change.after), _ELEMENTS.value))
-        _launch(accumulate, len(squares), squares, *change[:3], len(change.after), float(change.share), float(factor), float(decay))
+        _launch(
+            accumulate,
+            len(squares),
+            squares,
+            *change[:3],
+            len(change.after),
+            float(change.share),
+            float(factor),
+            float(decay),
+        )
         return squares.sum()
 
     def restart(self, change: Change, lead: float) -> None:
         size = len(change.after)
-        _launch(restart, ceil_div(size, _ELEMENTS.value), *change[:3], size, float(change.share), float(lead))
+        _launch(
+            restart,
+            ceil_div(size, _ELEMENTS.value),
+            *change[:3],
+            size,
+            float(change.share),
+            float(lead),
+        )
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         _launch_on_blocks(encode, term, values)
 
     def add(self, term: Term, span: range, total: torch.Tensor) -> None:
         term = term.covering(span).uploaded(total.device)
-        _launch_on_blocks(add, term, total, term.span.start - span.start, len(span), float(term.weight))
+        _launch_on_blocks(
+            add, term, total, term.span.start - span.start, len(span), float(term.weight)
+        )
 
 
 def _launch(kernel, programs, *arguments):
     with torch.cuda.device_of(arguments[0]):
-        kernel[(programs,)](*arguments, enable_fp_fusion=False)  # fused multiply-add would round differently from other sites
+        # Fused multiply-add would round differently from other sites.
+        kernel[(programs,)](*arguments, enable_fp_fusion=False)
 
 
 def _launch_on_blocks(kernel, term, *arguments):
     layout, size = term.layout, len(term.span)
     programs = ceil_div(size, _BLOCKS.value * layout.block_size)
-    _launch(kernel, programs, term.data, size, layout.group_size, layout.levels, layout.code_bits, *arguments)
+    _launch(
+        kernel,
+        programs,
+        term.data,
+        size,
+        layout.group_size,
+        layout.levels,
+        layout.code_bits,
+        *arguments,
+    )
 
 
 def _kernel(function):
@@ -78,18 +107,37 @@ def restart(after, before, residual, size, share, lead):
 @_kernel
 def encode(data, size, group_size, levels, code_bits, values):
     data, first, length, groups = _locate(data, size, group_size, code_bits)
-    group, byte, plane_bytes = tl.arange(0, _LANES)[None, :], tl.arange(0, _LANES // 8)[None, :], tl.cdiv(groups, 8)
+    group, byte, plane_bytes = (
+        tl.arange(0, _LANES)[None, :],
+        tl.arange(0, _LANES // 8)[None, :],
+        tl.cdiv(groups, 8),
+    )
     keys = tl.zeros((_BLOCKS, _LANES), tl.int32)
     for row in range(group_size):
         i = row * groups + group
-        bits = tl.load(values + first + i, (group < groups) & (i < length), 0.0).to(tl.int32, bitcast=True)
-        keys = tl.maximum(keys, bits & 0x7ffff800 | (0x3ff - row) << 1 | bits >> 31 & 1)
+        bits = tl.load(values + first + i, (group < groups) & (i < length), 0.0).to(
+            tl.int32, bitcast=True
+        )
+        keys = tl.maximum(keys, bits & 0x7FFFF800 | (0x3FF - row) << 1 | bits >> 31 & 1)
     scale, codes = _quantize(keys, levels)
-    tl.store(data + byte, (scale >> 8 * (byte & 1)).to(tl.uint8), (byte < _SCALE_BYTES) & (length > 0))
+    tl.store(
+        data + byte, (scale >> 8 * (byte & 1)).to(tl.uint8), (byte < _SCALE_BYTES) & (length > 0)
+    )
     for bit in range(code_bits):
         plane = tl.sum(tl.reshape((codes >> bit & 1) << group % 8, (_BLOCKS, _LANES // 8, 8)), 2)
-        tl.store(data + _SCALE_BYTES + bit * plane_bytes + byte, plane.to(tl.uint8), byte < plane_bytes)
-    _scatter(values, size, first, length, groups, levels, -(scale << 16).to(tl.float32, bitcast=True), codes)
+        tl.store(
+            data + _SCALE_BYTES + bit * plane_bytes + byte, plane.to(tl.uint8), byte < plane_bytes
+        )
+    _scatter(
+        values,
+        size,
+        first,
+        length,
+        groups,
+        levels,
+        -(scale << 16).to(tl.float32, bitcast=True),
+        codes,
+    )
 
 
 @_kernel
@@ -97,19 +145,40 @@ def add(data, size, group_size, levels, code_bits, total, offset, total_size, we
     data, first, length, groups = _locate(data, size, group_size, code_bits)
     group, codes = tl.arange(0, _LANES)[None, :], tl.zeros((_BLOCKS, _LANES), tl.int32)
     for bit in range(code_bits):
-        plane = tl.load(data + _SCALE_BYTES + bit * tl.cdiv(groups, 8) + group // 8, group < groups, 0).to(tl.int32)
+        plane = tl.load(
+            data + _SCALE_BYTES + bit * tl.cdiv(groups, 8) + group // 8, group < groups, 0
+        ).to(tl.int32)
         codes |= (plane >> group % 8 & 1) << bit
-    scale = tl.load(data, length > 0, 0).to(tl.int32) << 16 | tl.load(data + 1, length > 0, 0).to(tl.int32) << 24
-    _scatter(total, total_size, offset + first, length, groups, levels, weight * scale.to(tl.float32, bitcast=True), codes)
+    scale = (
+        tl.load(data, length > 0, 0).to(tl.int32) << 16
+        | tl.load(data + 1, length > 0, 0).to(tl.int32) << 24
+    )
+    _scatter(
+        total,
+        total_size,
+        offset + first,
+        length,
+        groups,
+        levels,
+        weight * scale.to(tl.float32, bitcast=True),
+        codes,
+    )
 
 
 @triton.jit
 def _locate(data, size, group_size, code_bits):
-    """Return the bytes, the first element, the length and the number of groups of each of this program's blocks."""
+    """Return the bytes, the first element, the length and the number of groups of each of this
+    program's blocks.
+    """
     block = tl.program_id(0) * _BLOCKS + tl.arange(0, _BLOCKS)[:, None]
     first = block * _GROUPS * group_size
     length = tl.minimum(tl.maximum(size - first, 0), group_size * _GROUPS)
-    return data + block * (code_bits * (_LANES // 8) + _SCALE_BYTES), first, length, tl.cdiv(length, group_size)
+    return (
+        data + block * (code_bits * (_LANES // 8) + _SCALE_BYTES),
+        first,
+        length,
+        tl.cdiv(length, group_size),
+    )
 
 
 @triton.jit
@@ -118,24 +187,33 @@ def _quantize(keys, levels):
     exponent = tl.maximum(tl.max(keys, 1, keep_dims=True) >> 23, 32)
     unit = ((exponent - 15) << 23).to(tl.float32, bitcast=True)
     per_unit = ((254 - (exponent - 15)) << 23).to(tl.float32, bitcast=True)
-    sizes = (tl.where(exponent < 255, keys & 0x7ffff800, 0).to(tl.float32, bitcast=True) * per_unit).to(tl.int32)
+    sizes = (
+        tl.where(exponent < 255, keys & 0x7FFFF800, 0).to(tl.float32, bitcast=True) * per_unit
+    ).to(tl.int32)
     mean = _quotient_of_sums(sizes, tl.minimum(sizes, 1))
     step = tl.maximum(tl.where(levels == 1, mean, tl.max(sizes, 1, keep_dims=True) // levels), 1)
     multiples = tl.minimum((2 * sizes + step) // (2 * step), levels)
-    units = tl.minimum(_quotient_of_sums(multiples * sizes, multiples * multiples), 0xffff // levels)
+    units = tl.minimum(
+        _quotient_of_sums(multiples * sizes, multiples * multiples), 0xFFFF // levels
+    )
     scale = (units.to(tl.float32) * unit).to(tl.int32, bitcast=True) >> 16
-    codes = (0x3ff - (keys >> 1 & 0x3ff) + multiples) << 1 | keys & 1
-    return tl.where(exponent < 255, scale, 0x7fc0), tl.where(multiples > 0, codes, 0)
+    codes = (0x3FF - (keys >> 1 & 0x3FF) + multiples) << 1 | keys & 1
+    return tl.where(exponent < 255, scale, 0x7FC0), tl.where(multiples > 0, codes, 0)
 
 
 @triton.jit
 def _quotient_of_sums(dividends, divisors):
-    return tl.sum(dividends, 1, keep_dims=True) // tl.maximum(tl.sum(divisors, 1, keep_dims=True), 1)
+    return tl.sum(dividends, 1, keep_dims=True) // tl.maximum(
+        tl.sum(divisors, 1, keep_dims=True), 1
+    )
 
 
 @triton.jit
 def _scatter(total, total_size, first, length, groups, levels, scale, codes):
-    """Add the decoded blocks, which start at the elements `first` of a vector. No two groups share an element."""
+    """Add the decoded blocks, which start at the elements `first` of a vector.
+
+    No two groups share an element.
+    """
     multiples = tl.minimum(codes >> 1, levels)
     within = ((codes >> 1) - multiples) * groups + tl.arange(0, _LANES)[None, :]
     i = first + within

@@ -9,7 +9,9 @@ def checksum(tensor: torch.Tensor) -> int:
     """Return a 64-bit hash of the tensor's bytes."""
     total = 0
     for chunk in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(_CHUNK_BYTES):
-        words = torch.nn.functional.pad(chunk, (0, -len(chunk) % 8)).view(torch.int64)  # the copy is aligned
-        weights = torch.arange(1, 2 * len(words) + 1, 2, device=words.device)  # odd, so that the products lose no bits
+        # The copy is aligned.
+        words = torch.nn.functional.pad(chunk, (0, -len(chunk) % 8)).view(torch.int64)
+        # Odd, so that the products lose no bits.
+        weights = torch.arange(1, 2 * len(words) + 1, 2, device=words.device)
         total = (31 * total + int((words * weights).sum())) % (1 << 64)
     return total

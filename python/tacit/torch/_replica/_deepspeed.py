@@ -11,9 +11,11 @@ from ._flat import PIECE
 
 
 class ZeroOptimizer(torch.optim.Optimizer):
-    """Runs the steps of a ZeRO-1 or ZeRO-2 optimizer, so that they have hooks, and continue from the model's parameters.
+    """Runs the steps of a ZeRO-1 or ZeRO-2 optimizer, so that they have hooks, and continue from
+    the model's parameters.
 
-    DeepSpeed overwrites these in every step with its master weights, which are flattened and divided among the ranks.
+    DeepSpeed overwrites these in every step with its master weights, which are flattened and
+    divided among the ranks.
     """
 
     def __init__(self, zero: Any) -> None:
@@ -24,10 +26,15 @@ class ZeroOptimizer(torch.optim.Optimizer):
 
     @staticmethod
     def of(optimizer: Any) -> ZeroOptimizer:
-        """Return the adapter of one of DeepSpeed's optimizers. It outlasts the site, because the script then saves its model."""
+        """Return the adapter of one of DeepSpeed's optimizers.
+
+        It outlasts the site, because the script then saves its model.
+        """
         if type(optimizer).__name__ != "DeepSpeedZeroOptimizer":
-            raise ConfigError(f"DeepSpeed's {type(optimizer).__name__} is not supported; use ZeRO stage 2, or "
-                              "torch.distributed.fsdp.fully_shard to shard the parameters too")
+            raise ConfigError(
+                f"DeepSpeed's {type(optimizer).__name__} is not supported; use ZeRO stage 2, or "
+                "torch.distributed.fsdp.fully_shard to shard the parameters too"
+            )
         owner = getattr(optimizer.step, "__self__", None)
         return owner if isinstance(owner, ZeroOptimizer) else ZeroOptimizer(optimizer)
 
@@ -47,14 +54,27 @@ class ZeroOptimizer(torch.optim.Optimizer):
 
     @torch.no_grad()
     def _update_masters(self) -> None:
-        """Copy the parameters, but keep the master weights' extra precision, in which small updates accumulate."""
+        """Copy the parameters, but keep the master weights' extra precision, in which small updates
+        accumulate.
+        """
         zero = self._zero
-        for masters, partitions, group in zip(zero.single_partition_of_fp32_groups, zero.parallel_partitioned_bit16_groups,
-                                              zero.real_dp_process_group):
-            for master, values in zip(masters.split(PIECE), partitions[torch.distributed.get_rank(group)].split(PIECE)):
+        for masters, partitions, group in zip(
+            zero.single_partition_of_fp32_groups,
+            zero.parallel_partitioned_bit16_groups,
+            zero.real_dp_process_group,
+        ):
+            for master, values in zip(
+                masters.split(PIECE), partitions[torch.distributed.get_rank(group)].split(PIECE)
+            ):
                 remainder = (master - master.to(values.dtype)).nan_to_num_(0, 0, 0)
-                limit = master.copy_(values).abs().mul_(torch.finfo(values.dtype).eps).add_(torch.finfo(values.dtype).tiny)
-                master.add_(remainder.clamp_(-limit, limit))  # that of a rejected update may be huge
+                limit = (
+                    master.copy_(values)
+                    .abs()
+                    .mul_(torch.finfo(values.dtype).eps)
+                    .add_(torch.finfo(values.dtype).tiny)
+                )
+                # That of a rejected update may be huge.
+                master.add_(remainder.clamp_(-limit, limit))
 
 
 class Scheduler:

@@ -1,4 +1,6 @@
-"""Presents the tensors of a replica as one float32 vector, however they are sharded among its ranks."""
+"""Presents the tensors of a replica as one float32 vector, however they are sharded among its
+ranks.
+"""
 
 import bisect
 import itertools
@@ -21,11 +23,11 @@ def overlap(a: range, b: range) -> range:
 
 def part(values: torch.Tensor, held: range, wanted: range) -> torch.Tensor:
     """Return a view of the `wanted` elements of a tensor that contains the `held` ones."""
-    return values[wanted.start - held.start:wanted.stop - held.start]
+    return values[wanted.start - held.start : wanted.stop - held.start]
 
 
 def pieces(span: range, size: int = PIECE) -> list[range]:
-    return [span[first:first + size] for first in range(0, len(span), size)]
+    return [span[first : first + size] for first in range(0, len(span), size)]
 
 
 class _Shard:
@@ -40,44 +42,65 @@ class _Shard:
             index = tensor.device_mesh.get_coordinate()[k]
             if placement.is_shard():
                 size = -(-len(self.block[placement.dim]) // tensor.device_mesh.size(k))
-                self.block[placement.dim] = self.block[placement.dim][index * size:(index + 1) * size]
+                self.block[placement.dim] = self.block[placement.dim][
+                    index * size : (index + 1) * size
+                ]
             elif index > 0:
                 self.is_first_copy = False
 
     def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
         """Copy the elements of `span` that this rank holds to `values`, or from them."""
-        if not self.is_distributed and span.start <= self.span.start and self.span.stop <= span.stop:
-            own = self.local.view(-1) if self.local.is_contiguous() else self.local  # an alias needs the same strides
+        if (
+            not self.is_distributed
+            and span.start <= self.span.start
+            and self.span.stop <= span.stop
+        ):
+            # An alias needs the same strides.
+            own = self.local.view(-1) if self.local.is_contiguous() else self.local
             given = part(values, span, self.span).view(own.shape)
             own.copy_(given) if stores else given.copy_(own)
             return
         row_size, first_row = self.shape[1:].numel(), self.block[0].start if self.block else 0
-        held = self.span[first_row * row_size:][:self.local.shape[:1].numel() * row_size]
+        held = self.span[first_row * row_size :][: self.local.shape[:1].numel() * row_size]
         if not (common := overlap(span, held)):
             return
         if self.local.is_contiguous() and self.local.numel() == len(held):
             own, given = part(self.local.view(-1), held, common), part(values, span, common)
             own.copy_(given) if stores else given.copy_(own)
             return
-        low, high = (common.start - held.start) // row_size, -((held.start - common.stop) // row_size)
+        low, high = (
+            (common.start - held.start) // row_size,
+            -((held.start - common.stop) // row_size),
+        )
         rows = self.local.new_full((high - low, *self.shape[1:]), -0.0)
-        block = rows[(slice(None), *(slice(indices.start, indices.stop) for indices in self.block[1:]))]
+        block = rows[
+            (slice(None), *(slice(indices.start, indices.stop) for indices in self.block[1:]))
+        ]
         block.copy_(self.local[low:high])
-        own, given = part(rows.view(-1), held[low * row_size:], common), part(values, span, common)
+        own, given = part(rows.view(-1), held[low * row_size :], common), part(values, span, common)
         own.copy_(given) if stores else given.copy_(own)
         if stores:
             self.local[low:high] = block
 
 
 def row_sums(tensor: torch.Tensor, columns: int) -> torch.Tensor:
-    """Return each row's sum over the first few columns that this rank holds, on the tensor's device."""
-    shard, sums = _Shard(tensor, range(tensor.numel())), _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32)
-    sums[shard.block[0].start:shard.block[0].stop] = shard.local.flatten(1)[:, :columns].sum(1, dtype=torch.float32)
+    """Return each row's sum over the first few columns that this rank holds, on the tensor's
+    device.
+    """
+    shard, sums = (
+        _Shard(tensor, range(tensor.numel())),
+        _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32),
+    )
+    sums[shard.block[0].start : shard.block[0].stop] = shard.local.flatten(1)[:, :columns].sum(
+        1, dtype=torch.float32
+    )
     return sums
 
 
 class FlatView:
-    """The concatenation of tensors that all ranks hold, or hold a shard of. `read` and `write` are collective.
+    """The concatenation of tensors that all ranks hold, or hold a shard of.
+
+    `read` and `write` are collective.
 
     Args:
         tensors: The tensors, which must not move while the view is in use.
@@ -87,16 +110,26 @@ class FlatView:
     def __init__(self, tensors: Iterable[Any], ranks: Ranks | None) -> None:
         tensors = list(tensors)
         self._offsets = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
-        self._shards = [_Shard(tensor, range(*ends)) for tensor, ends in zip(tensors, itertools.pairwise(self._offsets))]
+        self._shards = [
+            _Shard(tensor, range(*ends))
+            for tensor, ends in zip(tensors, itertools.pairwise(self._offsets))
+        ]
         self._rank, self._members = (ranks.rank, ranks.members) if ranks else (0, [0])
         self._group = ranks.device_group if ranks else None
-        self._is_sharded = len(self._members) > 1 and any(shard.is_distributed for shard in self._shards)
+        self._is_sharded = len(self._members) > 1 and any(
+            shard.is_distributed for shard in self._shards
+        )
         self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
         # Shards that are offloaded to the host communicate through the device of their mesh.
-        self._staging = tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
+        self._staging = (
+            tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
+        )
 
     def read(self, span: range, owner: int, may_alias: bool = False) -> torch.Tensor | None:
-        """Return some elements on the rank `owner`, and None on the others. Writing back an alias costs nothing."""
+        """Return some elements on the rank `owner`, and None on the others.
+
+        Writing back an alias costs nothing.
+        """
         is_owner = self._rank == owner
         if not (is_owner or self._is_sharded):
             return None
@@ -129,12 +162,20 @@ class FlatView:
 
     def round(self, span: range, values: torch.Tensor) -> torch.Tensor:
         """Round values in place, as storing them would."""
-        for dtype, run in itertools.groupby(self._overlapping(span), lambda shard: shard.local.dtype):
+        for dtype, run in itertools.groupby(
+            self._overlapping(span), lambda shard: shard.local.dtype
+        ):
             if dtype.itemsize < 4:
                 shards = list(run)
-                narrow = part(values, span, overlap(span, range(shards[0].span.start, shards[-1].span.stop)))
+                narrow = part(
+                    values, span, overlap(span, range(shards[0].span.start, shards[-1].span.stop))
+                )
                 narrow.copy_(narrow.to(dtype))
         return values
 
     def _overlapping(self, span: range) -> Iterator[_Shard]:
-        yield from self._shards[bisect.bisect_right(self._offsets, span.start) - 1:bisect.bisect_left(self._offsets, span.stop)]
+        yield from self._shards[
+            bisect.bisect_right(self._offsets, span.start) - 1 : bisect.bisect_left(
+                self._offsets, span.stop
+            )
+        ]

@@ -1,6 +1,7 @@
 """Supports optimizers that update higher-precision copies of the parameters (master weights).
 
-The master weights must be synchronized in place of the parameters, which the optimizer overwrites in its next step.
+The master weights must be synchronized in place of the parameters, which the optimizer overwrites
+in its next step.
 """
 
 import inspect
@@ -19,36 +20,73 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
 
 
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a new optimizer of this type, with the same options, is known to create its state in its first step."""
+    """Return whether a new optimizer of this type, with the same options, is known to create its
+    state in its first step.
+    """
+
     def has_state(group: dict[str, Any], dtype: torch.dtype) -> bool:
-        options = {key: group[key] for key in inspect.signature(type(optimizer)).parameters if key in group and key != "params"}
-        return bool(type(optimizer)([torch.zeros(2, 2, dtype=dtype, device="cpu", requires_grad=True)], **options).state)
+        options = {
+            key: group[key]
+            for key in inspect.signature(type(optimizer)).parameters
+            if key in group and key != "params"
+        }
+        return bool(
+            type(optimizer)(
+                [torch.zeros(2, 2, dtype=dtype, device="cpu", requires_grad=True)], **options
+            ).state
+        )
 
     try:
-        return not any(has_state(group, dtype) for group in optimizer.param_groups for dtype in {p.dtype for p in group["params"]})
+        return not any(
+            has_state(group, dtype)
+            for group in optimizer.param_groups
+            for dtype in {p.dtype for p in group["params"]}
+        )
     except Exception:  # it needs other arguments
         return False
 
 
 @torch.no_grad()
 def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
-    """Return whether each master rounds to its parameter, counting NaNs as equal. Normally waits for the device once."""
+    """Return whether each master rounds to its parameter, counting NaNs as equal.
+
+    Normally waits for the device once.
+    """
     rounded = [(master.to(parameter), parameter) for master, parameter in pairs]
-    return not rounded or bool(torch.stack([(a == b).all() for a, b in rounded]).all()) or all(
-        torch.isclose(a, b, 0, 0, equal_nan=True).all() for a, b in rounded)
+    return (
+        not rounded
+        or bool(torch.stack([(a == b).all() for a, b in rounded]).all())
+        or all(torch.isclose(a, b, 0, 0, equal_nan=True).all() for a, b in rounded)
+    )
 
 
 def _is_master(candidate: object, parameter: torch.Tensor, extra_bytes: int = 1) -> bool:
-    """Return whether `candidate` is a copy of the parameter whose elements are at least `extra_bytes` wider."""
-    return (isinstance(candidate, torch.Tensor) and candidate.is_floating_point() and candidate.shape == parameter.shape
-            and candidate.element_size() >= parameter.element_size() + extra_bytes and _all_equal([(candidate, parameter)]))
+    """Return whether `candidate` is a copy of the parameter whose elements are at least
+    `extra_bytes` wider.
+    """
+    return (
+        isinstance(candidate, torch.Tensor)
+        and candidate.is_floating_point()
+        and candidate.shape == parameter.shape
+        and candidate.element_size() >= parameter.element_size() + extra_bytes
+        and _all_equal([(candidate, parameter)])
+    )
 
 
-def _match(parameters: Tensors, candidates: Iterable[torch.Tensor], extra_bytes: int = 1) -> dict[str, torch.Tensor]:
+def _match(
+    parameters: Tensors, candidates: Iterable[torch.Tensor], extra_bytes: int = 1
+) -> dict[str, torch.Tensor]:
     """Assign to each parameter the first unused candidate that is a copy of it."""
     unused, matches = list(candidates), {}
     for name, parameter in parameters.items():
-        index = next((k for k, candidate in enumerate(unused) if _is_master(candidate, parameter, extra_bytes)), None)
+        index = next(
+            (
+                k
+                for k, candidate in enumerate(unused)
+                if _is_master(candidate, parameter, extra_bytes)
+            ),
+            None,
+        )
         if index is not None:
             matches[name] = unused.pop(index)
     return matches
@@ -65,12 +103,16 @@ def _nested_tensors(value: object) -> Iterator[torch.Tensor]:
 class MasterWeights:
     """The master weights of an optimizer, if it has any.
 
-    Unless they are `explicit`, they are detected by value. A false match, such as a moving average of the model, is dropped
-    as soon as it differs from the parameters.
+    Unless they are `explicit`, they are detected by value. A false match, such as a moving average
+    of the model, is dropped as soon as it differs from the parameters.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, parameters: Tensors,
-                 explicit: Mapping[torch.Tensor, torch.Tensor] | None) -> None:
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        parameters: Tensors,
+        explicit: Mapping[torch.Tensor, torch.Tensor] | None,
+    ) -> None:
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
         self._had_state = bool(optimizer.state)  # from its constructor or a checkpoint
         self._copies: dict[str, list[torch.Tensor]] = {}
@@ -80,24 +122,46 @@ class MasterWeights:
 
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
-        pairs = ((copy, self._parameters[name]) for name, copies in self._copies.items() for copy in copies)
-        if self._explicit or self._count_state() != self._state_counts or (self._copies and not _all_equal(pairs)):
+        pairs = (
+            (copy, self._parameters[name])
+            for name, copies in self._copies.items()
+            for copy in copies
+        )
+        if (
+            self._explicit
+            or self._count_state() != self._state_counts
+            or (self._copies and not _all_equal(pairs))
+        ):
             self._find()
 
     def check_explicit(self) -> None:
-        """Raise ConfigError if an explicit master weight differs from its parameter by more than rounding."""
+        """Raise ConfigError if an explicit master weight differs from its parameter by more than
+        rounding.
+        """
         if not self._explicit:
             return
         if len(self._copies) != len(self._explicit):
-            raise ConfigError("each key of master_weights must be a trainable parameter of the model")
-        pairs = {name: (master.detach(), self._parameters[name].detach()) for name, (master,) in self._copies.items()}
-        if all(master.shape == p.shape for master, p in pairs.values()) and _all_equal(pairs.values()):
+            raise ConfigError(
+                "each key of master_weights must be a trainable parameter of the model"
+            )
+        pairs = {
+            name: (master.detach(), self._parameters[name].detach())
+            for name, (master,) in self._copies.items()
+        }
+        if all(master.shape == p.shape for master, p in pairs.values()) and _all_equal(
+            pairs.values()
+        ):
             return
         for name, (master, p) in pairs.items():
             limits = torch.finfo(p.dtype)  # stochastic rounding may pick either neighbor
-            if master.shape != p.shape or not torch.allclose(master.to(p), p, 2 * limits.eps, limits.tiny, equal_nan=True):
-                raise ConfigError(f"master_weights does not hold a copy of {name} with the same shape and values; if the "
-                                  "optimizer has replaced its tensors, for example in load_state_dict, update the mapping")
+            if master.shape != p.shape or not torch.allclose(
+                master.to(p), p, 2 * limits.eps, limits.tiny, equal_nan=True
+            ):
+                raise ConfigError(
+                    f"master_weights does not hold a copy of {name} with the same shape and "
+                    "values; if the optimizer has replaced its tensors, for example in "
+                    "load_state_dict, update the mapping"
+                )
 
     def copy_to_parameters(self) -> None:
         for name, (master, *duplicates) in self._copies.items():
@@ -118,46 +182,90 @@ class MasterWeights:
         self.refresh()
 
     def _count_state(self) -> tuple[int, int]:
-        """Return the size of the state, and how many of the copies the optimizer holds. Values may not reveal a replacement."""
+        """Return the size of the state, and how many of the copies the optimizer holds.
+
+        Values may not reveal a replacement.
+        """
         state = self._optimizer.state
-        held = set(map(id, _nested_tensors(vars(self._optimizer) | {"state": state}))) if self._copies else ()
-        return len(state), sum(id(copy) in held for copies in self._copies.values() for copy in copies)
+        held = (
+            set(map(id, _nested_tensors(vars(self._optimizer) | {"state": state})))
+            if self._copies
+            else ()
+        )
+        return len(state), sum(
+            id(copy) in held for copies in self._copies.values() for copy in copies
+        )
 
     def _find(self) -> None:
         if self._explicit is not None:
-            self._copies = {name: [self._explicit[p]] for name, p in self._parameters.items() if p in self._explicit}
+            self._copies = {
+                name: [self._explicit[p]]
+                for name, p in self._parameters.items()
+                if p in self._explicit
+            }
         else:
             self._copies = {name: [master] for name, master in self._find_in_groups().items()}
-            narrow = {name: p for name, p in self._parameters.items() if p.element_size() < 4 and name not in self._copies}
-            for matches in (*self._find_in_state(narrow), *self._find_in_attributes(narrow)) if narrow else ():
+            narrow = {
+                name: p
+                for name, p in self._parameters.items()
+                if p.element_size() < 4 and name not in self._copies
+            }
+            for matches in (
+                (*self._find_in_state(narrow), *self._find_in_attributes(narrow)) if narrow else ()
+            ):
                 for name, master in matches.items():
                     self._copies.setdefault(name, []).append(master)
         self.tensors = {name: copies[0] for name, copies in self._copies.items()}
-        self.in_param_groups = not set(map(id, self.tensors.values())).isdisjoint(map(id, optimized_parameters(self._optimizer)))
+        self.in_param_groups = not set(map(id, self.tensors.values())).isdisjoint(
+            map(id, optimized_parameters(self._optimizer))
+        )
         self._state_counts = self._count_state()
 
     def _find_in_groups(self) -> Tensors:
         optimized = optimized_parameters(self._optimizer)
-        optimized_ids, parameter_ids = set(map(id, optimized)), set(map(id, self._parameters.values()))
+        optimized_ids, parameter_ids = (
+            set(map(id, optimized)),
+            set(map(id, self._parameters.values())),
+        )
         candidates = [p for p in optimized if id(p) not in parameter_ids]
-        missing = {name: p for name, p in self._parameters.items() if id(p) not in optimized_ids} if candidates else {}
+        missing = (
+            {name: p for name, p in self._parameters.items() if id(p) not in optimized_ids}
+            if candidates
+            else {}
+        )
         matches = _match(missing, candidates, 0)
-        if len(matches) < len(candidates) and any(p.element_size() < 4 for name, p in missing.items() if name not in matches):
-            raise ConfigError(f"{type(self._optimizer).__name__} updates master weights whose shapes or values differ from the "
-                              "parameters', which would undo every average. Create one master weight per parameter after "
-                              "loading the model")
+        if len(matches) < len(candidates) and any(
+            p.element_size() < 4 for name, p in missing.items() if name not in matches
+        ):
+            raise ConfigError(
+                f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
+                "differ from the parameters', which would undo every average. Create one master "
+                "weight per parameter after loading the model"
+            )
         return matches
 
     def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
-        """Yield the state entries whose key holds a master weight for every parameter that has a state."""
-        states = {name: self._optimizer.state[p] for name, p in parameters.items() if self._optimizer.state.get(p)}
+        """Yield the state entries whose key holds a master weight for every parameter that has a
+        state.
+        """
+        states = {
+            name: self._optimizer.state[p]
+            for name, p in parameters.items()
+            if self._optimizer.state.get(p)
+        }
         for key in next(iter(states.values()), ()):
             candidates = {name: state.get(key) for name, state in states.items()}
-            if all(_is_master(candidate, parameters[name]) for name, candidate in candidates.items()):
+            if all(
+                _is_master(candidate, parameters[name]) for name, candidate in candidates.items()
+            ):
                 yield candidates
 
     def _find_in_attributes(self, parameters: Tensors) -> Iterator[Tensors]:
         for key, value in vars(self._optimizer).items():
-            matches = _match(parameters, _nested_tensors(value)) if key not in ("state", "param_groups") else {}
+            matches = (
+                _match(parameters, _nested_tensors(value))
+                if key not in ("state", "param_groups")
+                else {}
+            )
             if len(matches) == len(parameters):
                 yield matches

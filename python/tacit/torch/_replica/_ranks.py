@@ -15,30 +15,45 @@ from ..._errors import Error
 from .._device._group import IDLE_TIMEOUT, close_gloo_connections, destroy
 
 _Result = TypeVar("_Result")
-_LINGER_S = 3  # for which a rank that exits after an error still serves rank 0, which may be saving the model
+# For which a rank that exits after an error still serves rank 0, which may be saving the model.
+_LINGER_S = 3
 
 
 class Ranks:
-    """Ranks of the default process group, or a single process. Methods are collective, and never wait for a GPU.
+    """Ranks of the default process group, or a single process.
+
+    Methods are collective, and never wait for a GPU.
 
     Args:
-        partition: Divides the default group, whose ranks must all call the constructor. Default: one part.
+        partition: Divides the default group, whose ranks must all call the constructor. Default:
+            one part.
         timeout: The timeout of the methods.
 
     Attributes:
         members: The global ranks of this rank's part.
-        device_group: Their process group with the script's backend, unless there is a timeout. None means the default group.
+        device_group: Their process group with the script's backend, unless there is a timeout. None
+            means the default group.
     """
 
-    def __init__(self, partition: list[list[int]] | None = None, timeout: datetime.timedelta | None = None) -> None:
+    def __init__(
+        self, partition: list[list[int]] | None = None, timeout: datetime.timedelta | None = None
+    ) -> None:
         is_distributed = dist.is_available() and dist.is_initialized()
         rank, size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
         self.partition = partition or [list(range(size))]
         self.members = next(members for members in self.partition if rank in members)
         self.rank, self.size = self.members.index(rank), len(self.members)
         has_peers = size > len(self.partition)
-        self.group: Any = dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0] if has_peers else None
-        self.device_group: Any = dist.new_subgroups_by_enumeration(partition)[0] if self.size < size and not timeout else None
+        self.group: Any = (
+            dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0]
+            if has_peers
+            else None
+        )
+        self.device_group: Any = (
+            dist.new_subgroups_by_enumeration(partition)[0]
+            if self.size < size and not timeout
+            else None
+        )
 
     def remove(self) -> None:
         destroy(self.group)
@@ -48,7 +63,9 @@ class Ranks:
         """Return rank 0's value."""
         values = [value]
         if self.size > 1:
-            dist.broadcast_object_list(values, self.members[0], self.group, device=torch.device("cpu"))
+            dist.broadcast_object_list(
+                values, self.members[0], self.group, device=torch.device("cpu")
+            )
         return value if self.rank == 0 else values[0]
 
     def on_rank_0(self, function: Callable[[], _Result]) -> _Result:
@@ -97,7 +114,8 @@ class Ranks:
 class Followers:
     """Lets rank 0 call the methods of an object on all ranks, whatever their scripts are doing.
 
-    Each of the other ranks runs the calls on a thread. They receive a `Ranks` of their own as their first argument.
+    Each of the other ranks runs the calls on a thread. They receive a `Ranks` of their own as their
+    first argument.
     """
 
     def __init__(self, target: object, ranks: Ranks) -> None:
@@ -109,7 +127,10 @@ class Followers:
             self._thread.start()
 
     def call(self, name: str, *arguments: object, **local: object) -> None:
-        """Call a method on all ranks. Only rank 0 receives the `local` arguments. Not thread-safe."""
+        """Call a method on all ranks.
+
+        Only rank 0 receives the `local` arguments. Not thread-safe.
+        """
         if self._ranks.size > 1 and not self.stop.alive:
             raise RuntimeError("the other ranks have stopped serving this one")
         self._ranks.broadcast((name, arguments))
@@ -127,11 +148,15 @@ class Followers:
             raise
 
     def _next_call(self) -> Any:
-        with contextlib.suppress(RuntimeError, ValueError):  # rank 0 has stopped, or the group has been destroyed
+        # Rank 0 has stopped, or the group has been destroyed.
+        with contextlib.suppress(RuntimeError, ValueError):
             return self._ranks.broadcast(None)
 
     def _stop(self) -> None:
-        """End the threads. PyTorch aborts the process if one of them returns from a wait during interpreter shutdown."""
+        """End the threads.
+
+        PyTorch aborts the process if one of them returns from a wait during interpreter shutdown.
+        """
         self._called_s = time.monotonic()
         while self._thread.is_alive() and time.monotonic() < self._called_s + _LINGER_S:
             time.sleep(0.01)

@@ -7,11 +7,19 @@ import torch
 
 
 def uncopied(handle: Any) -> Any:
-    """Leave a module's hook out of its copies and pickles, so that these do not depend on tacit. Return the handle."""
+    """Leave a module's hook out of its copies and pickles, so that these do not depend on tacit.
+
+    Return the handle.
+    """
     for hooks in (reference() for reference in (handle.hooks_dict_ref, *handle.extra_dict_ref)):
         vars(hooks).setdefault("uncopied", set()).add(handle.id)
         hooks.__reduce_ex__ = lambda _, own=hooks: (
-            OrderedDict, (), None, None, ((k, own[k]) for k in own if k not in own.uncopied))
+            OrderedDict,
+            (),
+            None,
+            None,
+            ((k, own[k]) for k in own if k not in own.uncopied),
+        )
     return handle
 
 
@@ -24,7 +32,9 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def unwrap(model: torch.nn.Module) -> torch.nn.Module:
-    """Return the model without the wrappers of DistributedDataParallel, DeepSpeed and torch.compile."""
+    """Return the model without the wrappers of DistributedDataParallel, DeepSpeed and
+    torch.compile.
+    """
     while type(model).__name__ in ("DistributedDataParallel", "DeepSpeedEngine", "OptimizedModule"):
         model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
     return model

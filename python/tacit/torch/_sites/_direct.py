@@ -29,44 +29,84 @@ class DirectDriver(Driver):
     def __init__(self, script: Script) -> None:
         self._script, self._replica, options = script, script.replica, script.options
         if self._replica.is_sharded:
-            raise ConfigError("with a backend, each process needs the whole model; to use a sharded model, set none")
+            raise ConfigError(
+                "with a backend, each process needs the whole model; to use a sharded model, set "
+                "none"
+            )
         method, saved = method_flags(script.method), script.state
         self.reads_gradients = MethodFlag.GRADIENTS in method
-        self._state_names = self._replica.state_names() if MethodFlag.OPTIMIZER_STATE in method else []
+        self._state_names = (
+            self._replica.state_names() if MethodFlag.OPTIMIZER_STATE in method else []
+        )
         self.session = script.make_session(
-            backend=None if options.backend in ("", "torch") else options.backend, steps=script.steps,
-            timeout_s=None if "timeout_s" in options.backend else options.timeout_s, output_dir=options.output_dir,
-            log_every=options.log_every, resumed_step=saved.get("session_steps"), state_count=len(self._state_names))
+            backend=None if options.backend in ("", "torch") else options.backend,
+            steps=script.steps,
+            timeout_s=None if "timeout_s" in options.backend else options.timeout_s,
+            output_dir=options.output_dir,
+            log_every=options.log_every,
+            resumed_step=saved.get("session_steps"),
+            state_count=len(self._state_names),
+        )
         self._first_samples = saved.get("first_samples", saved["samples"])  # before the session
-        self._buffers = saved.get("buffers", "unknown" if saved["samples"] else self._replica.buffer_checksum())
-        self.session._require({"the checksum of the frozen parameters": self._replica.frozen_checksum(),
-                               "the checksum of the buffers": self._buffers, "the progress of the checkpoint": self._first_samples})
+        self._buffers = saved.get(
+            "buffers", "unknown" if saved["samples"] else self._replica.buffer_checksum()
+        )
+        self.session._require(
+            {
+                "the checksum of the frozen parameters": self._replica.frozen_checksum(),
+                "the checksum of the buffers": self._buffers,
+                "the progress of the checkpoint": self._first_samples,
+            }
+        )
         if options.backend == "torch" and script.launch.count > 1:
             _group.connect(self.session)
         self._binder = _binder.Binder(self.session, self._replica.parameters.values())
         if MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive:
             self.session._set_moment_callback(self._read_moments)
         self._is_updating = False
-        self._steps, self._norms, self._largest_norm, self._skipped, self._skipped_in_a_row = 0, 0, 0.0, 0, 0
+        self._steps, self._norms, self._largest_norm, self._skipped, self._skipped_in_a_row = (
+            0,
+            0,
+            0.0,
+            0,
+            0,
+        )
 
     def start(self) -> None:
-        session, saved, launched = self.session, self._script.state, max(self.session.size, self._script.launch.count)
+        session, saved, launched = (
+            self.session,
+            self._script.state,
+            max(self.session.size, self._script.launch.count),
+        )
         with self._model_bound():
             session.start()
             if session.generation == 1 and self._script.launch.count not in (1, session.size):
-                raise ConfigError(f"the backend has {session.size} ranks, but torch.distributed has {self._script.launch.count}; "
-                                  "use backend='torch', or set RANK and WORLD_SIZE")
-            self._steps, self.batch_size = session.stats()["steps"], self._script.batch_size * max(launched, session.size)
-            if "session" in saved and session.generation == 1:  # a joining rank has the others' state
-                shared, self._steps = Snapshot(self._replica.synchronized_tensors(), None), saved["session_steps"]
-                if _binder.load_state(session, saved["session"]) and session.gradient_mode != GradientMode.ONLY:
+                raise ConfigError(
+                    f"the backend has {session.size} ranks, but torch.distributed has "
+                    f"{self._script.launch.count}; use backend='torch', or set RANK and WORLD_SIZE"
+                )
+            self._steps, self.batch_size = (
+                session.stats()["steps"],
+                self._script.batch_size * max(launched, session.size),
+            )
+            # A joining rank has the others' state.
+            if "session" in saved and session.generation == 1:
+                shared, self._steps = (
+                    Snapshot(self._replica.synchronized_tensors(), None),
+                    saved["session_steps"],
+                )
+                if (
+                    _binder.load_state(session, saved["session"])
+                    and session.gradient_mode != GradientMode.ONLY
+                ):
                     shared.restore()  # one rank's own model lacks the others' latest steps
         self._update_progress()
 
     def begin_step(self, loss: float) -> None:
         is_valid = self._check_gradients() and not math.isinf(loss)
         missing = [p for p in self._replica.parameters.values() if p.grad is None or not is_valid]
-        if not is_valid or self._steps % 16 == 0:  # these checks are slow enough to show in short steps
+        # These checks are slow enough to show in short steps.
+        if not is_valid or self._steps % 16 == 0:
             self._replica.check_parameters()
             self._replica.repair_statistics()
         if self.reads_gradients:
@@ -79,7 +119,9 @@ class DirectDriver(Driver):
         elif StepFlag.NEW_GRADIENTS not in self.session.step_flags:
             self._replica.drop_gradients(missing)
         else:
-            self._replica.drop_unused_gradients(find_unused(list(self._replica.gradients().values())))
+            self._replica.drop_unused_gradients(
+                find_unused(list(self._replica.gradients().values()))
+            )
 
     def end_step(self) -> None:
         self._replica.refresh()
@@ -98,7 +140,10 @@ class DirectDriver(Driver):
             with self._model_bound():
                 self.session.average_model()
         elif not self.is_finished:
-            warn("the other sites are gone, so this site's own weights take the place of the shared model")
+            warn(
+                "the other sites are gone, so this site's own weights take the place of the "
+                "shared model"
+            )
         return self.progress.samples
 
     def load_own_model(self, timeout_s: float) -> None:
@@ -111,8 +156,12 @@ class DirectDriver(Driver):
     def state_dict(self) -> dict[str, Any]:
         if not self.session.active:
             return {}
-        return {"session": _binder.save_state(self.session), "session_steps": self._steps, "first_samples": self._first_samples,
-                "buffers": self._buffers}
+        return {
+            "session": _binder.save_state(self.session),
+            "session_steps": self._steps,
+            "first_samples": self._first_samples,
+            "buffers": self._buffers,
+        }
 
     def finish(self) -> None:
         self._replica.repair_statistics()
@@ -131,23 +180,40 @@ class DirectDriver(Driver):
         self.session._callbacks.clear()  # they hold tensors and a process group
 
     def _check_gradients(self) -> bool:
-        """Return whether the gradients are usable. An outlier is discarded only if it would be sent."""
+        """Return whether the gradients are usable.
+
+        An outlier is discarded only if it would be sent.
+        """
         norm = self._replica.gradient_norm()
         if norm is None:  # after an overflow
             return False
-        is_spike = self.reads_gradients and self._norms >= _SPIKE_WARM_UP and norm > _SPIKE_RATIO * self._largest_norm
+        is_spike = (
+            self.reads_gradients
+            and self._norms >= _SPIKE_WARM_UP
+            and norm > _SPIKE_RATIO * self._largest_norm
+        )
         if math.isfinite(norm) and not (is_spike and self._script.options.guard):
-            self._largest_norm, self._norms = max(self._largest_norm, norm), self._norms + (norm > 0)
+            self._largest_norm, self._norms = (
+                max(self._largest_norm, norm),
+                self._norms + (norm > 0),
+            )
             self.session.fingerprint_batch(norm or math.nan)
             self._skipped_in_a_row = 0
             return True
-        self._largest_norm *= 10 if math.isfinite(norm) else 1  # so that a lasting change is soon accepted
+        # So that a lasting change is soon accepted.
+        self._largest_norm *= 10 if math.isfinite(norm) else 1
         self._skipped, self._skipped_in_a_row = self._skipped + 1, self._skipped_in_a_row + 1
         if self._skipped_in_a_row == _MAX_SKIPPED_IN_A_ROW:
-            raise Error(f"the last {_MAX_SKIPPED_IN_A_ROW} gradients were not finite; check the data and the learning rate")
+            raise Error(
+                f"the last {_MAX_SKIPPED_IN_A_ROW} gradients were not finite; check the data and "
+                "the learning rate"
+            )
         if math.log10(self._skipped).is_integer():
-            warn(f"rank {self.session.rank} had a non-finite or outlier gradient, which was discarded ({self._skipped} so far). "
-                 "If this recurs, check its data and the learning rate")
+            warn(
+                f"rank {self.session.rank} had a non-finite or outlier gradient, which was "
+                f"discarded ({self._skipped} so far). If this recurs, check its data and the "
+                "learning rate"
+            )
         return False
 
     def _read_moments(self, index: int, address: int) -> None:
@@ -156,13 +222,22 @@ class DirectDriver(Driver):
 
     def _update_progress(self) -> None:
         names = tuple(f"rank{rank}" for rank in range(self.session.size))
-        self.progress = Progress(self._first_samples + self._steps * self.batch_size, "", names,
-                                 Share(rank=self.session.rank, ranks=len(names)))
+        self.progress = Progress(
+            self._first_samples + self._steps * self.batch_size,
+            "",
+            names,
+            Share(rank=self.session.rank, ranks=len(names)),
+        )
 
     @contextlib.contextmanager
     def _model_bound(self) -> Iterator[None]:
-        """Surround a call of the session: bind tensors that the script has moved, and afterwards apply the master weights."""
-        for role, tensors in {Role.PARAMETERS: self._replica.weights(), **self._replica.statistics()}.items():
+        """Surround a call of the session: bind tensors that the script has moved, and afterwards
+        apply the master weights.
+        """
+        for role, tensors in {
+            Role.PARAMETERS: self._replica.weights(),
+            **self._replica.statistics(),
+        }.items():
             self._binder.bind(role, tensors)
         with torch.no_grad():
             yield

@@ -1,8 +1,10 @@
-"""Divides each step of a script among independent sites, so that the job keeps the script's batch and its number of steps.
+"""Divides each step of a script among independent sites, so that the job keeps the script's batch
+and its number of steps.
 
-Every site takes every step, on a *portion* of the batch that fits its speed. The sites coordinate through their status reports,
-which are up to `_REPORT_AGE_S` old. New portions are therefore announced some steps ahead. Only when a site joins or leaves do
-they change at once, so that a few samples may be repeated or left out.
+Every site takes every step, on a *portion* of the batch that fits its speed. The sites coordinate
+through their status reports, which are up to `_REPORT_AGE_S` old. New portions are therefore
+announced some steps ahead. Only when a site joins or leaves do they change at once, so that a few
+samples may be repeated or left out.
 """
 
 import dataclasses
@@ -19,7 +21,8 @@ _REPORT_AGE_S = 2
 _MAX_LEAD = 4  # steps, beyond the age of a report
 _MIN_GAIN = 1.15  # in step time, that justifies smaller micro-batches
 _MAX_IMBALANCE = 1.3  # between the step times of two sites
-# Steps for which an imbalance must last. That doubles with each change, because new shapes may make the script recompile.
+# Steps for which an imbalance must last. That doubles with each change, because new shapes may make
+# the script recompile.
 _MIN_PATIENCE, _MAX_PATIENCE = 12, 200
 _EVALUATION_TIMEOUTS = 10  # every site evaluates all of the data, however slow it is
 _KEPT_VALUES = 6
@@ -44,7 +47,9 @@ class Work(NamedTuple):
 
 
 class Skipped(NamedTuple):
-    """The steps that the job has taken without a site, and its learning rates after the last of them."""
+    """The steps that the job has taken without a site, and its learning rates after the last of
+    them.
+    """
 
     steps: int = 0
     lrs: Sequence[float] = ()
@@ -78,11 +83,19 @@ class Plan(NamedTuple):
         return max(parts / speed for parts, speed in zip(self.parts, speeds)) / sum(self.parts)
 
     def portion(self, index: int) -> Portion:
-        return Portion(self.splits, sum(self.parts[:index]) / sum(self.parts), sum(self.parts[:index + 1]) / sum(self.parts))
+        return Portion(
+            self.splits,
+            sum(self.parts[:index]) / sum(self.parts),
+            sum(self.parts[: index + 1]) / sum(self.parts),
+        )
 
 
 def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
-    """Return a plan with short steps, which keeps the micro-batches whole if that costs little. Every site gets a part."""
+    """Return a plan with short steps, which keeps the micro-batches whole if that costs little.
+
+    Every site gets a part.
+    """
+
     def apportion(total: int) -> list[int]:
         parts = [max(1, int((total - len(speeds)) * speed / sum(speeds))) for speed in speeds]
         while sum(parts) < total:
@@ -96,9 +109,20 @@ def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
 
 
 def better_plan(plan: Plan, batch: Batch, speeds: Sequence[float]) -> Plan | None:
-    """Return a faster plan if the step times are unequal. Even a small gain counts, because a site with a small part seems slow."""
-    times, best = [parts / speed for parts, speed in zip(plan.parts, speeds)], best_plan(batch, speeds)
-    return best if max(times) > _MAX_IMBALANCE * min(times) and best.step_time(speeds) < 0.98 * plan.step_time(speeds) else None
+    """Return a faster plan if the step times are unequal.
+
+    Even a small gain counts, because a site with a small part seems slow.
+    """
+    times, best = (
+        [parts / speed for parts, speed in zip(plan.parts, speeds)],
+        best_plan(batch, speeds),
+    )
+    return (
+        best
+        if max(times) > _MAX_IMBALANCE * min(times)
+        and best.step_time(speeds) < 0.98 * plan.step_time(speeds)
+        else None
+    )
 
 
 @dataclasses.dataclass
@@ -117,14 +141,16 @@ class _Member:
     lrs: Sequence[float] = ()
     is_evaluating: bool = False
     last_label: str = ""
-    values: dict[str, str] = dataclasses.field(default_factory=dict)  # as text, because a report cannot hold NaN
+    # As text, because a report cannot hold NaN.
+    values: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 class Division:
-    """A site's view of the *team*: the sites that are at about the same step, and so divide the batch and wait for each other.
+    """A site's view of the *team*: the sites that are at about the same step, and so divide the
+    batch and wait for each other.
 
-    The site that has trained longest leads the team and chooses the plan. A site outside of a more advanced team skips ahead.
-    Only `report` and `revision` may be read by another thread.
+    The site that has trained longest leads the team and chooses the plan. A site outside of a more
+    advanced team skips ahead. Only `report` and `revision` may be read by another thread.
 
     Args:
         batch: How this site can divide its batch.
@@ -152,27 +178,48 @@ class Division:
         self._awaited: object = None
         self._balanced_step, self._patience = step, _MIN_PATIENCE
         self._has_split, self.skipped, self.portion = False, Skipped(), whole.portion(0)
-        self.report, self.revision, self.is_ahead, self.ended_by = vars(self._own).copy(), 1, False, ""
+        self.report, self.revision, self.is_ahead, self.ended_by = (
+            vars(self._own).copy(),
+            1,
+            False,
+            "",
+        )
 
     @property
     def fraction(self) -> float:
         return self.portion.high - self.portion.low
 
     def meet(self, status: Mapping[str, Any]) -> bool:
-        """Return whether all other sites divide their batches too, or time is up. Raise ConfigError if one differs."""
+        """Return whether all other sites divide their batches too, or time is up.
+
+        Raise ConfigError if one differs.
+        """
         others = _other_sites(status)
         for site in others:
             division = site.get("report", {}).get("division")
             if division and Work(*division["work"]) != self._own.work:
-                raise ConfigError(f"this script takes {self._own.work}, but that of site {site['name']} takes "
-                                  f"{Work(*division['work'])}. Use the same settings, with more gradient accumulation on a site "
-                                  "with fewer ranks, or set TACIT_BATCH=grow on all sites")
+                raise ConfigError(
+                    f"this script takes {self._own.work}, but that of site {site['name']} takes "
+                    f"{Work(*division['work'])}. Use the same settings, with more gradient "
+                    "accumulation on a site with fewer ranks, or set TACIT_BATCH=grow on all "
+                    "sites"
+                )
             if not division and site.get("report", {}).get("steps"):
-                raise ConfigError(f"site {site['name']} does not divide its batch; set TACIT_BATCH=grow to join it")
+                raise ConfigError(
+                    f"site {site['name']} does not divide its batch; set TACIT_BATCH=grow to join "
+                    "it"
+                )
         is_late = time.monotonic() > self._unblocked_s + 2 * _REPORT_AGE_S
         return is_late or all("division" in site.get("report", {}) for site in others)
 
-    def update(self, status: Mapping[str, Any], step: int, step_s: float, speed: float, lrs: Sequence[float]) -> int:
+    def update(
+        self,
+        status: Mapping[str, Any],
+        step: int,
+        step_s: float,
+        speed: float,
+        lrs: Sequence[float],
+    ) -> int:
         """Take the latest status and this site's progress. Return the step at which it continues.
 
         Args:
@@ -184,22 +231,45 @@ class Division:
         """
         own = self._own
         self._read(status)
-        ahead = max((one for one in self._members.values() if own.key not in one.team), key=lambda one: one.step, default=own)
+        ahead = max(
+            (one for one in self._members.values() if own.key not in one.team),
+            key=lambda one: one.step,
+            default=own,
+        )
         known, own.lrs = own.team, lrs
         if ahead.step > step + (_MAX_LEAD if step_s else 0) and ahead is not own:
-            inform(f"this site skips from step {step} to step {ahead.step}, which the other sites have reached")
-            self.skipped, known = Skipped(self.skipped.steps + ahead.step - step, ahead.lrs), own.team + ahead.team
+            inform(
+                f"this site skips from step {step} to step {ahead.step}, which the other sites "
+                "have reached"
+            )
+            self.skipped, known = (
+                Skipped(self.skipped.steps + ahead.step - step, ahead.lrs),
+                own.team + ahead.team,
+            )
             step = own.first_step = ahead.step
             self.revision += 1
         if step != own.step:
             own.step, self._labels = step, []
         lead = _MAX_LEAD + (_REPORT_AGE_S / step_s if step_s else 0)
-        self._follow_leader([key for key, one in self._members.items()
-                             if self._stalled.get(key) != one.step and (key in known or self._may_join(one, lead))])
+        self._follow_leader(
+            [
+                key
+                for key, one in self._members.items()
+                if self._stalled.get(key) != one.step
+                and (key in known or self._may_join(one, lead))
+            ]
+        )
         if own.team[0] == own.key and len(own.team) > 1:
             self._rebalance(step_s, speed)
         others = [self._members[key] for key in own.team if key != own.key]
-        self.ended_by = next((self._sites[one.key]["name"] for one in others if self._has_ended(one) and one.step < step), "")
+        self.ended_by = next(
+            (
+                self._sites[one.key]["name"]
+                for one in others
+                if self._has_ended(one) and one.step < step
+            ),
+            "",
+        )
         self.is_ahead = self._waits_for([one for one in others if one.step < step - lead])
         self.report = vars(own).copy()
         return step
@@ -224,25 +294,39 @@ class Division:
         """Return the team's values, the leader's first, or None while a site may still publish one."""
         self._read(status)
         team = [self._members[key] for key in self._own.team if key in self._members]
-        if self._waits_for([one for one in team if label not in one.values and self._is_following(one)]):
+        if self._waits_for(
+            [one for one in team if label not in one.values and self._is_following(one)]
+        ):
             return None
         return [json.loads(one.values[label]) for one in team if label in one.values]
 
     def _read(self, status: Mapping[str, Any]) -> None:
-        self._members, self._sites = {self._own.key: self._own}, {self._own.key: {"rank": status.get("rank", 0)}}
+        self._members, self._sites = (
+            {self._own.key: self._own},
+            {self._own.key: {"rank": status.get("rank", 0)}},
+        )
         for site in _other_sites(status):
             fields = site.get("report", {}).get("division")
             if fields and Work(*fields["work"]) == self._own.work:
-                self._members[fields["key"]] = _Member(**fields | {name: Plan(*fields[name]) for name in ("plan", "next_plan")})
+                self._members[fields["key"]] = _Member(
+                    **fields | {name: Plan(*fields[name]) for name in ("plan", "next_plan")}
+                )
                 self._sites[fields["key"]] = site
 
     def _is_following(self, member: _Member) -> bool:
-        """Return whether a site may still make this site's latest call: it has neither passed this step nor made another call."""
-        has_diverged = member.last_label.startswith(f"{self._own.step}/") and member.last_label not in self._labels
+        """Return whether a site may still make this site's latest call: it has neither passed this
+        step nor made another call.
+        """
+        has_diverged = (
+            member.last_label.startswith(f"{self._own.step}/")
+            and member.last_label not in self._labels
+        )
         return member.step <= self._own.step and not has_diverged
 
     def _may_join(self, member: _Member, lead: float) -> bool:
-        """A joining site must first take a step, which may include compilation, unless the sites start together."""
+        """A joining site must first take a step, which may include compilation, unless the sites
+        start together.
+        """
         own = self._own
         has_started = member.step > member.first_step or member.first_step == own.first_step
         return has_started and member.step >= own.step - lead
@@ -251,61 +335,103 @@ class Division:
         return bool(self._sites[member.key]["report"]["state"] == "finished")
 
     def _waits_for(self, members: list[_Member]) -> bool:
-        members = [one for one in members if not self._has_ended(one) and self._stalled.get(one.key) != one.step]
+        members = [
+            one
+            for one in members
+            if not self._has_ended(one) and self._stalled.get(one.key) != one.step
+        ]
         awaited = [(one.key, one.step, one.last_label, one.is_evaluating) for one in members]
         if awaited != self._awaited:
             self._awaited, self._unblocked_s = awaited, time.monotonic()
         for member in members:
-            site, timeout_s = self._sites[member.key], self._timeout_s * (_EVALUATION_TIMEOUTS if member.is_evaluating else 1)
+            site, timeout_s = (
+                self._sites[member.key],
+                self._timeout_s * (_EVALUATION_TIMEOUTS if member.is_evaluating else 1),
+            )
             if time.monotonic() > self._unblocked_s + timeout_s + 2 * site["report"]["step_s"]:
                 self._stalled[member.key] = member.step
-                warn(f"site {site['name']} has stalled at step {member.step}, so the others take over its part of the batch")
+                warn(
+                    f"site {site['name']} has stalled at step {member.step}, so the others take "
+                    "over its part of the batch"
+                )
         return bool(members)
 
     def _follow_leader(self, team: list[str]) -> None:
         own = self._own
         team.sort(key=lambda key: (self._members[key].first_step, self._sites[key]["rank"]))
         leader = self._members[team[0]]
-        self._batch = self._batch._replace(micro_batches=math.gcd(*(self._members[key].micro_batches for key in team)))
+        self._batch = self._batch._replace(
+            micro_batches=math.gcd(*(self._members[key].micro_batches for key in team))
+        )
         if leader.team == team:
-            own.plan, own.next_plan, own.next_plan_step = leader.plan, leader.next_plan, leader.next_plan_step
+            own.plan, own.next_plan, own.next_plan_step = (
+                leader.plan,
+                leader.next_plan,
+                leader.next_plan_step,
+            )
         elif own.team != team:
             own.plan = own.next_plan = best_plan(self._batch, [1] * len(team))
             own.next_plan_step, self._patience = own.step, _MIN_PATIENCE
-        portion = (own.plan if own.step < own.next_plan_step else own.next_plan).portion(team.index(own.key))
+        portion = (own.plan if own.step < own.next_plan_step else own.next_plan).portion(
+            team.index(own.key)
+        )
         if (team, portion) != (own.team, self.portion):
             own.team, self.portion = team, portion
             self.revision += 1
             self._announce()
 
     def _rebalance(self, step_s: float, speed: float) -> None:
-        """On the leader, schedule a better plan for a step that no site reaches before it has the report."""
+        """On the leader, schedule a better plan for a step that no site reaches before it has the
+        report.
+        """
         own, steps = self._own, [self._members[key].step for key in self._own.team]
-        reports = [{"step_s": step_s, "samples_per_s": speed}, *(self._sites[key]["report"] for key in own.team[1:])]
+        reports = [
+            {"step_s": step_s, "samples_per_s": speed},
+            *(self._sites[key]["report"] for key in own.team[1:]),
+        ]
         speeds = [report["samples_per_s"] for report in reports]
-        best = better_plan(own.next_plan, self._batch, speeds) if all(speeds) and min(steps) > own.next_plan_step else None
+        best = (
+            better_plan(own.next_plan, self._batch, speeds)
+            if all(speeds) and min(steps) > own.next_plan_step
+            else None
+        )
         if best is None:
             self._balanced_step = min(steps)  # a site that pauses keeps reporting its last speed
         elif min(steps) >= self._balanced_step + self._patience:
             self._patience = min(2 * self._patience, _MAX_PATIENCE)
             delay = math.ceil(_REPORT_AGE_S / (min(report["step_s"] for report in reports) or 1))
-            own.plan, own.next_plan, own.next_plan_step = own.next_plan, best, max(steps) + delay + 1
+            own.plan, own.next_plan, own.next_plan_step = (
+                own.next_plan,
+                best,
+                max(steps) + delay + 1,
+            )
             self.revision += 1
 
     def _announce(self) -> None:
         own, size = self._own, self._own.work.samples
         text = f"from step {own.step}, this site computes {round(self.fraction * size)} of each step's {size} samples"
         if len(own.team) > 1:
-            text += ", in smaller micro-batches" if self.portion.splits else ", in fewer micro-batches"
+            text += (
+                ", in smaller micro-batches" if self.portion.splits else ", in fewer micro-batches"
+            )
         inform(text)
         if self.portion.splits and len(own.team) > 1 and not self._has_split:
             self._has_split = True
-            inform("smaller micro-batches affect batch normalization and in-batch negatives; to forbid them, set "
-                   "TACIT_BATCH=keep-micro-batch")
+            inform(
+                "smaller micro-batches affect batch normalization and in-batch negatives; to "
+                "forbid them, set TACIT_BATCH=keep-micro-batch"
+            )
         if len(own.team) > max(self._batch):
-            warn(f"the batch has only {max(self._batch)} parts for {len(own.team)} sites, so some repeat the work of others; use a "
-                 "larger batch, or set TACIT_BATCH=grow on all sites")
+            warn(
+                f"the batch has only {max(self._batch)} parts for {len(own.team)} sites, so some "
+                "repeat the work of others; use a larger batch, or set TACIT_BATCH=grow on all "
+                "sites"
+            )
 
 
 def _other_sites(status: Mapping[str, Any]) -> list[Any]:
-    return [site for site in status.get("sites", ()) if site["is_member"] and site["rank"] != status["rank"]]
+    return [
+        site
+        for site in status.get("sites", ())
+        if site["is_member"] and site["rank"] != status["rank"]
+    ]

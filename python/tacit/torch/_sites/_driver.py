@@ -32,9 +32,15 @@ class Script:
     options: Options
 
     def make_session(self, **settings: Any) -> Session:
-        return Session(self.method, batch_size=self.batch_size * self.launch.ranks.size, guard=self.options.guard,
-                       steps_per_epoch=self.options.steps_per_epoch, adaptive_optimizer=self.replica.is_adaptive,
-                       threads=min(torch.get_num_threads(), _MAX_THREADS), **settings)
+        return Session(
+            self.method,
+            batch_size=self.batch_size * self.launch.ranks.size,
+            guard=self.options.guard,
+            steps_per_epoch=self.options.steps_per_epoch,
+            adaptive_optimizer=self.replica.is_adaptive,
+            threads=min(torch.get_num_threads(), _MAX_THREADS),
+            **settings,
+        )
 
 
 class Progress(NamedTuple):
@@ -51,7 +57,10 @@ class Progress(NamedTuple):
 
 
 class Driver(abc.ABC):
-    """Runs a session for a script. All ranks of the site call each method together, on their training threads."""
+    """Runs a session for a script.
+
+    All ranks of the site call each method together, on their training threads.
+    """
 
     progress: Progress
     batch_size: int  # the samples that one step of the script stands for
@@ -67,7 +76,10 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     def begin_step(self, loss: float) -> None:
-        """Replace the gradients if the method requires it. `loss` is NaN if it is unknown, and infinite if it is not finite."""
+        """Replace the gradients if the method requires it.
+
+        `loss` is NaN if it is unknown, and infinite if it is not finite.
+        """
 
     @abc.abstractmethod
     def end_step(self) -> None:
@@ -79,14 +91,19 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     def load_own_model(self, timeout_s: float) -> None:
-        """Undo `load_shared_model`. Raise if another rank does not arrive within `timeout_s`, unless that is 0."""
+        """Undo `load_shared_model`.
+
+        Raise if another rank does not arrive within `timeout_s`, unless that is 0.
+        """
 
     def divide(self, batch: Batch) -> None:
         """Start to divide the batch with other independent sites. Not in lockstep."""
         raise NotImplementedError
 
     def gather(self, topic: str, value: Any) -> list[Any]:
-        """Return the JSON values of the sites that divide the batch and make this call at this step, the leader's first."""
+        """Return the JSON values of the sites that divide the batch and make this call at this
+        step, the leader's first.
+        """
         return [value]
 
     def stats(self) -> dict[str, float]:

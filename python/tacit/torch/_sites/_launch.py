@@ -21,11 +21,14 @@ from ._options import Options
 
 _COUNTED_STEPS = 8
 _RUNS_STEP_HOOKS = torch.optim.Optimizer.profile_hook_step(print).__code__
-_own_groups: weakref.WeakSet[Any] = weakref.WeakSet()  # default groups that a site has created, not the script
+# Default groups that a site has created, not the script.
+_own_groups: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Launch:
-    """The ranks of the default process group, and the sites that they form. The constructor and `connect` are collective.
+    """The ranks of the default process group, and the sites that they form.
+
+    The constructor and `connect` are collective.
 
     Args:
         model: The model. If it is sharded, each mesh is a site.
@@ -45,7 +48,9 @@ class Launch:
         if not (is_independent or dist.is_initialized()) and Session().size > 1:
             unit = unit or "process"  # nothing keeps the processes of this script in step
             # A process group needs torchrun's variables, and does not admit a restarted rank.
-            self.has_backend |= "WORLD_SIZE" not in os.environ or int(os.environ.get("TACIT_MIN_RANKS") or 0) > 0
+            self.has_backend |= (
+                "WORLD_SIZE" not in os.environ or int(os.environ.get("TACIT_MIN_RANKS") or 0) > 0
+            )
             if options.backend == "torch" or not self.has_backend:
                 dist.init_process_group("gloo")
                 _own_groups.add(dist.group.WORLD)
@@ -54,47 +59,82 @@ class Launch:
         unit = "process" if self.has_backend else unit
         self.world = Ranks()
         host = socket.gethostname(), os.environ.get("GROUP_RANK")
-        meshes = [p.device_mesh.mesh.flatten().tolist() for p in model.parameters() if hasattr(p, "device_mesh")]
-        keys = {"host": max(meshes, key=len, default=host), "process": self.world.rank, "launch": None}
+        meshes = [
+            p.device_mesh.mesh.flatten().tolist()
+            for p in model.parameters()
+            if hasattr(p, "device_mesh")
+        ]
+        keys = {
+            "host": max(meshes, key=len, default=host),
+            "process": self.world.rank,
+            "launch": None,
+        }
         sites: dict[str, list[int]] = {}
-        for rank, key in enumerate(self.world.gather(keys[unit or ("launch" if is_independent else "host")])):
+        for rank, key in enumerate(
+            self.world.gather(keys[unit or ("launch" if is_independent else "host")])
+        ):
             sites.setdefault(repr(key), []).append(rank)
         self.count = len(sites)
         self.is_divided = self.count > 1 or self.has_backend
         self.ranks = self.world if self.count == 1 else Ranks(list(sites.values()))
         if is_independent and self.count > 1:
-            raise ConfigError("a launch with TACIT_SITE or TACIT_JOIN is one site, so it cannot be divided; set them on all of its "
-                              "hosts or on none, and do not set TACIT_SITE_PER")
-        if not self.world.agree(host) and self.count == 1 and not (unit or is_independent) and self.world.rank == 0:
-            warn("the model is sharded across hosts, so PyTorch communicates between them in every step. If their link is "
-                 "slow, shard the model within each host")
+            raise ConfigError(
+                "a launch with TACIT_SITE or TACIT_JOIN is one site, so it cannot be divided; "
+                "set them on all of its hosts or on none, and do not set TACIT_SITE_PER"
+            )
+        if (
+            not self.world.agree(host)
+            and self.count == 1
+            and not (unit or is_independent)
+            and self.world.rank == 0
+        ):
+            warn(
+                "the model is sharded across hosts, so PyTorch communicates between them in "
+                "every step. If their link is slow, shard the model within each host"
+            )
 
     def connect(self, port: int) -> dict[str, Any]:
-        """Return the backend's arguments with which the sites find each other. Share a new secret unless they have one."""
+        """Return the backend's arguments with which the sites find each other.
+
+        Share a new secret unless they have one.
+        """
         is_first = self.ranks.members[0] == 0
-        is_first_on_host = self.world.gather(socket.gethostname()).index(socket.gethostname()) == self.world.rank
+        is_first_on_host = (
+            self.world.gather(socket.gethostname()).index(socket.gethostname()) == self.world.rank
+        )
         if not (port and is_first_on_host):
             with socket.socket() as probe:
                 probe.bind(("", 0))
                 port = probe.getsockname()[1]
         has_secret = os.environ.get("TACIT_SECRET") or os.environ.get("TACIT_SECRET_FILE")
         host = os.environ.get("MASTER_ADDR") or socket.gethostname()
-        host, first_port, secret = self.world.broadcast((host, port, None if has_secret else secrets.token_hex(32)))
+        host, first_port, secret = self.world.broadcast(
+            (host, port, None if has_secret else secrets.token_hex(32))
+        )
         if secret:
             os.environ["TACIT_SECRET"] = secret
         if self.world.rank == 0 and dist.group.WORLD not in _own_groups:
-            inform(f"the {self.world.size} ranks of this launch form {self.count} sites; to make them one, set TACIT_SITE")
-        return {"name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}", "port": port,
-                "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}"}
+            inform(
+                f"the {self.world.size} ranks of this launch form {self.count} sites; to make "
+                "them one, set TACIT_SITE"
+            )
+        return {
+            "name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}",
+            "port": port,
+            "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}",
+        }
 
 
 class EmptySteps:
     """Turns a step that GradScaler would skip into a step without gradients, until `remove`.
 
-    An overflow affects only one site, but the scripts of a launch must count the same steps, or their collectives mismatch.
+    An overflow affects only one site, but the scripts of a launch must count the same steps, or
+    their collectives mismatch.
     """
 
-    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], scaler: Any, in_lockstep: bool) -> None:
+    def __init__(
+        self, optimizers: Sequence[torch.optim.Optimizer], scaler: Any, in_lockstep: bool
+    ) -> None:
         def step_always(optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
             if optimizer not in optimizers or not any(state["found_inf_per_device"].values()):
                 return type(scaler)._maybe_opt_step(scaler, optimizer, state, *args, **kwargs)
@@ -104,8 +144,15 @@ class EmptySteps:
         self._attributes = {} if scaler is None else vars(scaler)
         self._attributes["_maybe_opt_step"] = step_always
         # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
-        self._hooks = [optimizer.register_step_pre_hook(self._clear_overflow) for optimizer in optimizers if in_lockstep]
-        self._hooks += [optimizer.register_step_post_hook(once_per_step(self._restore_gradients)) for optimizer in optimizers]
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._clear_overflow)
+            for optimizer in optimizers
+            if in_lockstep
+        ]
+        self._hooks += [
+            optimizer.register_step_post_hook(once_per_step(self._restore_gradients))
+            for optimizer in optimizers
+        ]
         self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
 
     def remove(self) -> None:
@@ -128,7 +175,9 @@ class EmptySteps:
 
 
 class CollectiveCounter:
-    """A step hook that warns if the script uses the default process group, which spans all sites, in each of some early steps."""
+    """A step hook that warns if the script uses the default process group, which spans all sites,
+    in each of some early steps.
+    """
 
     def __init__(self) -> None:
         self._counts: list[int] = []
@@ -136,26 +185,47 @@ class CollectiveCounter:
     def __call__(self, *_: object) -> None:
         if len(self._counts) == _COUNTED_STEPS:
             return
-        with contextlib.suppress(AttributeError, RuntimeError):  # only Gloo, NCCL and UCC count their collectives
+        # Only Gloo, NCCL and UCC count their collectives.
+        with contextlib.suppress(AttributeError, RuntimeError):
             self._counts.append(cast(Any, dist.group.WORLD)._get_sequence_number_for_group())
         if len(set(self._counts)) == _COUNTED_STEPS:
-            warn("the script's own collectives cross the link between the sites in every step. Metrics only cost a round trip, but "
-                 "a sharded optimizer sends the whole model. To keep them within a site, give each host its own launcher, and "
-                 "connect them with TACIT_JOIN")
+            warn(
+                "the script's own collectives cross the link between the sites in every step. "
+                "Metrics only cost a round trip, but a sharded optimizer sends the whole model. "
+                "To keep them within a site, give each host its own launcher, and connect them "
+                "with TACIT_JOIN"
+            )
 
 
 def once_per_step(hook: Callable[..., Any]) -> Any:
     """Wrap a step hook, which PyTorch would run a second time if a subclass calls `super().step()`."""
+
     def outermost(optimizer: torch.optim.Optimizer, *arguments: object) -> Any:
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if frame.f_code is _RUNS_STEP_HOOKS)
-        return None if sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1 else hook(optimizer, *arguments)
+        frames = (
+            frame
+            for frame, _ in traceback.walk_stack(sys._getframe())
+            if frame.f_code is _RUNS_STEP_HOOKS
+        )
+        return (
+            None
+            if sum(frame.f_locals.get("self") is optimizer for frame in frames) > 1
+            else hook(optimizer, *arguments)
+        )
 
     return torch.compiler.disable(outermost)
 
 
 def require_scaler(*_: object) -> None:
     """A forward hook for a script that has not passed its GradScaler."""
-    if not torch.compiler.is_compiling() and torch.is_grad_enabled() and any(
-            torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16 for device in ("cuda", "cpu")):
-        raise ConfigError("with float16, pass the script's GradScaler to the site as `scaler`; otherwise an overflow would make "
-                          "the hosts of this launch take different numbers of steps")
+    if (
+        not torch.compiler.is_compiling()
+        and torch.is_grad_enabled()
+        and any(
+            torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
+            for device in ("cuda", "cpu")
+        )
+    ):
+        raise ConfigError(
+            "with float16, pass the script's GradScaler to the site as `scaler`; otherwise an "
+            "overflow would make the hosts of this launch take different numbers of steps"
+        )

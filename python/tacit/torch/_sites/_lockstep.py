@@ -1,4 +1,6 @@
-"""The pacing of sites that take their steps together, as gossip, gradient averaging and adaptive periods require."""
+"""The pacing of sites that take their steps together, as gossip, gradient averaging and adaptive
+periods require.
+"""
 
 import dataclasses
 import math
@@ -24,7 +26,8 @@ class LockstepThread(SiteThread):
     """Runs one step of the session for each step of the script, which waits for it.
 
     Attributes:
-        applies_gradient: Whether the script should step its optimizer, with the gradient that the session has left.
+        applies_gradient: Whether the script should step its optimizer, with the gradient that the
+            session has left.
     """
 
     _arrival: Arrival | None = None
@@ -56,9 +59,11 @@ class LockstepThread(SiteThread):
         if MethodFlag.LOCKSTEP not in self._settings.method:
             super()._step()
         elif self._settings.shares_launcher and arrival.samples < self.samples:
-            self._defer(Offer(discards=True))  # the others have passed this step during a reconnection
+            # The others have passed this step during a reconnection.
+            self._defer(Offer(discards=True))
         elif arrival.has_updated and MethodFlag.GRADIENTS in self._settings.method:
-            self._defer(Offer(discards=True))  # the first half of this step belonged to an earlier session
+            # The first half of this step belonged to an earlier session.
+            self._defer(Offer(discards=True))
         else:
             self._run_step(arrival)
         if self._pending != Offer():
@@ -83,27 +88,44 @@ class LockstepThread(SiteThread):
         self._after_step(generation)
 
     def _await_script(self, is_between_steps: bool) -> Arrival | None:
-        """Return the script's next arrival, or None if it has finished. Leave the job if other sites have waited too long."""
+        """Return the script's next arrival, or None if it has finished.
+
+        Leave the job if other sites have waited too long.
+        """
         since_s = time.monotonic()
         while True:
-            generation = self._active_session.generation  # admitting a site can take longer than the timeout
+            # Admitting a site can take longer than the timeout.
+            generation = self._active_session.generation
             if is_between_steps:
                 self._idle(self.holds_script)
             else:
                 self._sleep(POLL_S, self.holds_script)
                 self._check_open()
                 self._observe()
-            if (self._arrival or self._is_finishing) and not (is_between_steps and self._pending != Offer()):
+            if (self._arrival or self._is_finishing) and not (
+                is_between_steps and self._pending != Offer()
+            ):
                 return self._arrival
-            if self.obstacle() or self._settings.shares_launcher or self._active_session.generation != generation:
+            if (
+                self.obstacle()
+                or self._settings.shares_launcher
+                or self._active_session.generation != generation
+            ):
                 since_s = time.monotonic()
-            elif time.monotonic() > since_s + self._stall_timeout_s() and self.advice.get("is_awaited"):
-                raise PeerLostError("its script has stalled, and the other sites were waiting for it")
+            elif time.monotonic() > since_s + self._stall_timeout_s() and self.advice.get(
+                "is_awaited"
+            ):
+                raise PeerLostError(
+                    "its script has stalled, and the other sites were waiting for it"
+                )
 
     def _connect(self) -> bool:
         if self.status.get("is_running") and self._settings.shares_launcher:
-            raise PeerLostError("a site in lockstep cannot rejoin the other sites of its launch; restart the launch")
-        if self.status.get("is_running"):  # a site that rejoined while its script is stalled would hold up the others again
+            raise PeerLostError(
+                "a site in lockstep cannot rejoin the other sites of its launch; restart the launch"
+            )
+        # A site that rejoined while its script is stalled would hold up the others again.
+        if self.status.get("is_running"):
             self._sleep(None, lambda: self._arrival or self._is_waiting)
         return super()._connect()
 

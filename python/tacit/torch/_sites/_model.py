@@ -18,26 +18,43 @@ from ._state import HostState, Offer, gather, scatter
 
 
 class Snapshot:
-    """The values of tensors in host memory. Ranks divide those that they all hold, unless `ranks` is None."""
+    """The values of tensors in host memory.
+
+    Ranks divide those that they all hold, unless `ranks` is None.
+    """
 
     def __init__(self, tensors: list[torch.Tensor], ranks: Ranks | None) -> None:
-        self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []  # tensor, index, only holder, value
+        # Tensor, index, only holder, value.
+        self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []
         loads = [0] * (ranks.size if ranks else 1)
         for tensor in tensors:
             local = _shards.local(tensor).detach()
-            if ranks is None or ranks.size == 1 or hasattr(tensor, "device_mesh") or local.numel() < PIECE // 16:
+            if (
+                ranks is None
+                or ranks.size == 1
+                or hasattr(tensor, "device_mesh")
+                or local.numel() < PIECE // 16
+            ):
                 self._saved.append((tensor, ..., None, _to_host(local)))
                 continue
             for span in pieces(range(len(local)), max(1, PIECE // local[0].numel())):
                 rows = local[index := slice(span.start, span.stop)]
                 holder = loads.index(min(loads))
                 loads[holder] += rows.nbytes
-                self._saved.append((tensor, index, ranks.members[holder], _to_host(rows) if holder == ranks.rank else None))
+                self._saved.append(
+                    (
+                        tensor,
+                        index,
+                        ranks.members[holder],
+                        _to_host(rows) if holder == ranks.rank else None,
+                    )
+                )
         self.is_collective, self._group = any(loads), ranks.device_group if ranks else None
 
     def restore(self) -> None:
         for tensor, index, holder, value in self._saved:
-            target = _shards.local(tensor).detach()[index]  # the script may have moved the model meanwhile
+            # The script may have moved the model meanwhile.
+            target = _shards.local(tensor).detach()[index]
             if value is not None:
                 target.copy_(value)
             if holder is not None:
@@ -46,7 +63,9 @@ class Snapshot:
 
 
 class SiteModel:
-    """Moves the trainable parameters between a site's ranks and its state. All methods are collective.
+    """Moves the trainable parameters between a site's ranks and its state.
+
+    All methods are collective.
 
     Attributes:
         state: The site's state on this rank.
@@ -54,32 +73,59 @@ class SiteModel:
         statistics: By role, the running statistics that the session synchronizes, in host memory.
     """
 
-    def __init__(self, replica: Replica, ranks: Ranks, method: MethodFlag, samples: int, state_location: str | None) -> None:
-        self._model, self._replica, self._parameters, self._ranks = replica.module, replica, replica.parameters, ranks
+    def __init__(
+        self,
+        replica: Replica,
+        ranks: Ranks,
+        method: MethodFlag,
+        samples: int,
+        state_location: str | None,
+    ) -> None:
+        self._model, self._replica, self._parameters, self._ranks = (
+            replica.module,
+            replica,
+            replica.parameters,
+            ranks,
+        )
         _check_layout(self._model, ranks)
         self._padding = Padding(self._parameters if MethodFlag.LOOKAHEAD in method else {})
         self.shapes = {name: p.shape for name, p in self._padding.insert(self._parameters).items()}
-        self.statistics = {role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
-                           for role, tensors in replica.statistics().items()}
+        self.statistics = {
+            role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
+            for role, tensors in replica.statistics().items()
+        }
         weights = self._view(replica.weights(), ranks)
         self.device = weights.device
         self.state: ShardedState | HostState
         if MethodFlag.LOOKAHEAD in method and state_location in (None, "host", "device"):
-            on_device = state_location == "device" if state_location else weights.device.type != "cpu"
+            on_device = (
+                state_location == "device" if state_location else weights.device.type != "cpu"
+            )
             names = list(self.shapes)
-            self.state = ShardedState(weights, ranks, samples, on_device,
-                                      lambda indices: replica.row_moments(names[index] for index in indices))
+            self.state = ShardedState(
+                weights,
+                ranks,
+                samples,
+                on_device,
+                lambda indices: replica.row_moments(names[index] for index in indices),
+            )
         elif state_location in (None, "host"):
             self.state = HostState(weights, ranks, samples, MethodFlag.GRADIENTS in method)
         else:
-            raise ConfigError(f"state_location must be 'host', or 'device' with tacit.Auto, got {state_location!r}")
+            raise ConfigError(
+                "state_location must be 'host', or 'device' with tacit.Auto, got "
+                f"{state_location!r}"
+            )
 
     def check_replicas(self) -> None:
         """Raise ConfigError if the ranks' replicated parameters differ."""
         sums = [checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
         if self._ranks.size > 1 and not self._ranks.agree(sums):
-            raise ConfigError("the ranks of this site have different weights after a step. tacit only connects sites; wrap the "
-                              "model in DistributedDataParallel, shard it with fully_shard, or set TACIT_SITE_PER=process")
+            raise ConfigError(
+                "the ranks of this site have different weights after a step. tacit only connects "
+                "sites; wrap the model in DistributedDataParallel, shard it with fully_shard, or "
+                "set TACIT_SITE_PER=process"
+            )
 
     @torch.no_grad()
     def exchange(self, offer: Offer) -> None:
@@ -105,24 +151,41 @@ class SiteModel:
     def take_gradients(self) -> None:
         scatter(self._gradient, FlatView(self._replica.gradients().values(), self._ranks))
         sizes = [shape.numel() for shape in self.shapes.values()]
-        self._replica.drop_unused_gradients(self._ranks.on_rank_0(lambda: find_unused(self._gradient.split(sizes))))
+        self._replica.drop_unused_gradients(
+            self._ranks.on_rank_0(lambda: find_unused(self._gradient.split(sizes)))
+        )
 
     @torch.no_grad()
     def load_shared(self, only_rank_0: bool, with_statistics: bool) -> tuple[Snapshot, int]:
-        """Load the shared model, and optionally the job's running statistics. Return the previous values, and rank 0's samples."""
+        """Load the shared model, and optionally the job's running statistics.
+
+        Return the previous values, and rank 0's samples.
+        """
         _shards.reshard(self._model)
         self._replica.repair_statistics()
         ranks, tensors = None if only_rank_0 else self._ranks, list(self._parameters.values())
-        previous = Snapshot(tensors + [tensor for tensor, _ in self._statistics_with_copies() if with_statistics], ranks)
+        previous = Snapshot(
+            tensors + [tensor for tensor, _ in self._statistics_with_copies() if with_statistics],
+            ranks,
+        )
         if with_statistics:
             self._load_statistics(ranks)
         try:
-            return previous, self.state.load_shared(self._view(self._parameters, ranks), only_rank_0)
+            return previous, self.state.load_shared(
+                self._view(self._parameters, ranks), only_rank_0
+            )
         except (RuntimeError, ValueError) as error:
-            if not only_rank_0 or self._ranks.size == 1 or isinstance(error, torch.OutOfMemoryError):
+            if (
+                not only_rank_0
+                or self._ranks.size == 1
+                or isinstance(error, torch.OutOfMemoryError)
+            ):
                 raise
             previous.restore()
-            warn(f"the ranks that hold the rest of the shared model are gone, so this site's own weights take its place: {error}")
+            warn(
+                "the ranks that hold the rest of the shared model are gone, so this site's own "
+                f"weights take its place: {error}"
+            )
             return previous, self.state.samples
 
     @torch.no_grad()
@@ -139,8 +202,11 @@ class SiteModel:
         return self.state.gradient
 
     def _statistics_with_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        return [(tensor, self.statistics[role][name])
-                for role, tensors in self._replica.statistics().items() for name, tensor in tensors.items()]
+        return [
+            (tensor, self.statistics[role][name])
+            for role, tensors in self._replica.statistics().items()
+            for name, tensor in tensors.items()
+        ]
 
     def _load_statistics(self, ranks: Ranks | None) -> None:
         if pairs := self._statistics_with_copies():
@@ -156,11 +222,21 @@ def _to_host(tensor: torch.Tensor) -> torch.Tensor:
 def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:
     parameters: dict[str, Any] = dict(model.named_parameters())
     if not ranks.agree([(name, p.shape, p.requires_grad) for name, p in parameters.items()]):
-        raise ConfigError("the ranks of this site hold different parameters; pipeline and expert parallelism are not supported")
+        raise ConfigError(
+            "the ranks of this site hold different parameters; pipeline and expert parallelism "
+            "are not supported"
+        )
     for name, p in parameters.items():
         if not hasattr(p, "device_mesh"):
             continue
         if p.device_mesh.mesh.flatten().tolist() != ranks.members:
-            raise ConfigError(f"{name} is sharded over only some ranks of this site, or not in rank order, which is not supported")
-        if any(type(placement).__name__ not in ("Shard", "Replicate") for placement in p.placements):
-            raise ConfigError(f"{name} has the placements {p.placements}; only Shard and Replicate are supported")
+            raise ConfigError(
+                f"{name} is sharded over only some ranks of this site, or not in rank order, "
+                "which is not supported"
+            )
+        if any(
+            type(placement).__name__ not in ("Shard", "Replicate") for placement in p.placements
+        ):
+            raise ConfigError(
+                f"{name} has the placements {p.placements}; only Shard and Replicate are supported"
+            )

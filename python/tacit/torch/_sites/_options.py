@@ -9,48 +9,66 @@ import torch
 
 from ..._errors import ConfigError
 
-_VARIABLES = {"join": "TACIT_JOIN", "name": "TACIT_SITE", "job_name": "TACIT_JOB_NAME", "port": "TACIT_PORT",
-              "advertise": "TACIT_ADVERTISE", "per": "TACIT_SITE_PER", "backend": "TACIT_BACKEND", "batch": "TACIT_BATCH"}
+_VARIABLES = {
+    "join": "TACIT_JOIN",
+    "name": "TACIT_SITE",
+    "job_name": "TACIT_JOB_NAME",
+    "port": "TACIT_PORT",
+    "advertise": "TACIT_ADVERTISE",
+    "per": "TACIT_SITE_PER",
+    "backend": "TACIT_BACKEND",
+    "batch": "TACIT_BATCH",
+}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options:
-    """The further keyword arguments of `Site`. Those that describe the launch usually come from environment variables.
+    """The further keyword arguments of `Site`.
+
+    Those that describe the launch usually come from environment variables.
 
     Args:
-        join: The address of any other site as "HOST[:PORT]", or several separated by commas. Default: TACIT_JOIN. A site
-            without one starts the job.
-        name: A name that is unique in the job and stays the same when the site restarts. Default: TACIT_SITE, or the host name
-            followed by any explicit port.
-        job_name: The job that this site belongs to. Sites of other jobs are refused. Default: TACIT_JOB_NAME, or else the job
-            of `state`, or else the job at `join`. A first site with none of these starts a new job, unless its launcher has
-            restarted it.
+        join: The address of any other site as "HOST[:PORT]", or several separated by commas.
+            Default: TACIT_JOIN. A site without one starts the job.
+        name: A name that is unique in the job and stays the same when the site restarts. Default:
+            TACIT_SITE, or the host name followed by any explicit port.
+        job_name: The job that this site belongs to. Sites of other jobs are refused. Default:
+            TACIT_JOB_NAME, or else the job of `state`, or else the job at `join`. A first site with
+            none of these starts a new job, unless its launcher has restarted it.
         port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
-        advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE, or the address from which
-            this site connects.
-        per: What forms a site: each "host", each "process", or the whole "launch". Default: TACIT_SITE_PER, or else the
-            launch if it has `name` or `join`, or else each host, or each mesh of a sharded model.
-        backend: Makes each process of the launch a site in lockstep, with reproducible results: "torch" for torch.distributed,
-            "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)". Default: TACIT_BACKEND.
-        batch: Whether independent sites "divide" the script's batch, do so only in whole micro-batches ("keep-micro-batch"), or
-            each take a whole batch and fewer steps ("grow"). Default: TACIT_BATCH, or "divide".
+        advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE,
+            or the address from which this site connects.
+        per: What forms a site: each "host", each "process", or the whole "launch". Default:
+            TACIT_SITE_PER, or else the launch if it has `name` or `join`, or else each host, or
+            each mesh of a sharded model.
+        backend: Makes each process of the launch a site in lockstep, with reproducible results:
+            "torch" for torch.distributed, "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)".
+            Default: TACIT_BACKEND.
+        batch: Whether independent sites "divide" the script's batch, do so only in whole
+            micro-batches ("keep-micro-batch"), or each take a whole batch and fewer steps ("grow").
+            Default: TACIT_BATCH, or "divide".
         min_sites: Training pauses while the job has fewer sites. Default: TACIT_MIN_SITES, or 1.
-        timeout_s: The time for which training may pause, or the site may look for its job, before that is an error. It
-            does not run during a transfer of at least 10 kB/s.
+        timeout_s: The time for which training may pause, or the site may look for its job, before
+            that is an error. It does not run during a transfer of at least 10 kB/s.
         heartbeat_timeout_s: The time after which an unreachable site is dropped.
-        stall_timeout_s: The time after which a site that blocks the others is dropped. A site also pauses once it has trained
-            for this long while a round was pending.
+        stall_timeout_s: The time after which a site that blocks the others is dropped. A site also
+            pauses once it has trained for this long while a round was pending.
         streams: The number of TCP connections to each site.
         guard: Whether to discard non-finite and outsized updates.
-        lockstep: Whether all sites take the same steps and wait for each round, even if the method does not require it.
-        state_location: Where "auto" keeps its state and compresses updates: on the model's "device", which is the default for
-            an accelerator, or on the "host". With other methods or a `backend`, the state is on the host.
-        max_norm: If positive, clips the gradient norm in the optimizer's step, after any averaging between sites.
-        master_weights: Maps parameters to the higher-precision copies that the optimizer updates in their place. By default,
-            such copies are detected by value; an empty mapping turns that off.
+        lockstep: Whether all sites take the same steps and wait for each round, even if the method
+            does not require it.
+        state_location: Where "auto" keeps its state and compresses updates: on the model's
+            "device", which is the default for an accelerator, or on the "host". With other methods
+            or a `backend`, the state is on the host.
+        max_norm: If positive, clips the gradient norm in the optimizer's step, after any averaging
+            between sites.
+        master_weights: Maps parameters to the higher-precision copies that the optimizer updates in
+            their place. By default, such copies are detected by value; an empty mapping turns that
+            off.
         steps_per_epoch: Steps per epoch, which some schedules need.
         output_dir: With a `backend`, the directory for logs, the final model and an HTML report.
-        log_every: With a `backend`, the steps between log records. Each record costs an average of the model.
+        log_every: With a `backend`, the steps between log records. Each record costs an average of
+            the model.
     """
 
     join: str = ""
@@ -79,20 +97,46 @@ class Options:
         if self.port and not str(self.port).isdigit():
             raise ConfigError(f"the port must be a number, got {self.port!r}")
         if self.per not in ("", "host", "process", "launch"):
-            raise ConfigError(f"`per` or TACIT_SITE_PER must be one of host, process, launch, got {self.per!r}")
+            raise ConfigError(
+                f"`per` or TACIT_SITE_PER must be one of host, process, launch, got {self.per!r}"
+            )
         if self.batch not in ("divide", "keep-micro-batch", "grow"):
-            raise ConfigError(f"`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got {self.batch!r}")
-        if self.backend and (self.join or self.name or self.per not in ("", "process") or self.state_location == "device"):
-            raise ConfigError(f"with the backend {self.backend}, each process of one launch is a site with its state on the host; "
-                              "do not set TACIT_JOIN, TACIT_SITE, TACIT_SITE_PER or state_location")
-        if self.backend and (self.min_sites, self.streams, self.heartbeat_timeout_s) != (1, 1, Options.heartbeat_timeout_s):
-            raise ConfigError("a backend takes min_ranks, streams and heartbeat_timeout_s in its spec, as in 'tcp(min_ranks=2)'")
+            raise ConfigError(
+                "`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got "
+                f"{self.batch!r}"
+            )
+        if self.backend and (
+            self.join
+            or self.name
+            or self.per not in ("", "process")
+            or self.state_location == "device"
+        ):
+            raise ConfigError(
+                f"with the backend {self.backend}, each process of one launch is a site with its "
+                "state on the host; do not set TACIT_JOIN, TACIT_SITE, TACIT_SITE_PER or "
+                "state_location"
+            )
+        if self.backend and (self.min_sites, self.streams, self.heartbeat_timeout_s) != (
+            1,
+            1,
+            Options.heartbeat_timeout_s,
+        ):
+            raise ConfigError(
+                "a backend takes min_ranks, streams and heartbeat_timeout_s in its spec, as in "
+                "'tcp(min_ranks=2)'"
+            )
 
 
 def parse_options(arguments: Mapping[str, Any]) -> Options:
-    defaults: dict[str, Any] = {key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ}
+    defaults: dict[str, Any] = {
+        key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ
+    }
     if "TACIT_MIN_SITES" in os.environ:
         if not os.environ["TACIT_MIN_SITES"].isdigit():
-            raise ConfigError(f"TACIT_MIN_SITES must be a number, got {os.environ['TACIT_MIN_SITES']!r}")
+            raise ConfigError(
+                f"TACIT_MIN_SITES must be a number, got {os.environ['TACIT_MIN_SITES']!r}"
+            )
         defaults["min_sites"] = int(os.environ["TACIT_MIN_SITES"])
-    return Options(**defaults | {key: value for key, value in arguments.items() if value is not None})
+    return Options(
+        **defaults | {key: value for key, value in arguments.items() if value is not None}
+    )

@@ -11,15 +11,20 @@ _DELIVERY_S, _GRACE_S = 18, 20  # torchrun, Slurm and Kubernetes send SIGKILL af
 
 
 class Preemption:
-    """Sets `deadline_s` for the last round at the first SIGTERM, unless the script has a handler of its own.
+    """Sets `deadline_s` for the last round at the first SIGTERM, unless the script has a handler of
+    its own.
 
     Args:
-        leave: Called on another thread if the script has not reacted in time, before the process is terminated.
+        leave: Called on another thread if the script has not reacted in time, before the process is
+            terminated.
     """
 
     def __init__(self, leave: Callable[[], None]) -> None:
         self._leave, self._pid, self.deadline_s = leave, os.getpid(), 0.0
-        self._timers = threading.Timer(_GRACE_S, self._terminate), threading.Timer(_GRACE_S + 5, os._exit, [EXIT_CODE])
+        self._timers = (
+            threading.Timer(_GRACE_S, self._terminate),
+            threading.Timer(_GRACE_S + 5, os._exit, [EXIT_CODE]),
+        )
         self.install(instead_of=signal.SIG_DFL)
 
     def install(self, instead_of: object) -> None:
@@ -35,11 +40,15 @@ class Preemption:
 
     @staticmethod
     def _replace(old: object, new: Callable[..., None] | signal.Handlers) -> None:
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == old:
+        if (
+            threading.current_thread() is threading.main_thread()
+            and signal.getsignal(signal.SIGTERM) == old
+        ):
             signal.signal(signal.SIGTERM, new)
 
     def _on_signal(self, *_: object) -> None:
-        is_overdue = 0 < self.deadline_s < time.monotonic() - _GRACE_S  # the process has survived an earlier signal
+        # The process has survived an earlier signal.
+        is_overdue = 0 < self.deadline_s < time.monotonic() - _GRACE_S
         if is_overdue or os.getpid() != self._pid:  # a forked process inherits the handler
             os._exit(EXIT_CODE)
         if self.deadline_s:  # a scheduler and torchrun may both send the signal

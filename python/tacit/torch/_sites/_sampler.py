@@ -22,10 +22,12 @@ class Share(NamedTuple):
 
 
 class SiteSampler(torch.utils.data.Sampler[int]):
-    """Yields a site's share of an endless sequence of shuffled epochs that is the same on all sites.
+    """Yields a site's share of an endless sequence of shuffled epochs that is the same on all
+    sites.
 
-    Each position in the sequence maps to a point in [0, 1), and belongs to the site whose interval contains that point.
-    Intervals are proportional to speed, so all sites move through the sequence together without any coordination.
+    Each position in the sequence maps to a point in [0, 1), and belongs to the site whose interval
+    contains that point. Intervals are proportional to speed, so all sites move through the sequence
+    together without any coordination.
 
     Args:
         size: The number of samples in the dataset.
@@ -35,8 +37,16 @@ class SiteSampler(torch.utils.data.Sampler[int]):
         seed: Random seed, or None to keep the order of the dataset.
     """
 
-    def __init__(self, size: int, length: int, position: int, share: Callable[[], Share], seed: int | None) -> None:
-        self._size, self._length, self._position, self._share, self._seed = size, length, position, share, seed
+    def __init__(
+        self, size: int, length: int, position: int, share: Callable[[], Share], seed: int | None
+    ) -> None:
+        self._size, self._length, self._position, self._share, self._seed = (
+            size,
+            length,
+            position,
+            share,
+            seed,
+        )
         self._epoch, self._order = -1, torch.empty(0, device="cpu")
 
     def __len__(self) -> int:
@@ -45,7 +55,8 @@ class SiteSampler(torch.utils.data.Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         for _ in range(self._length):
             share = self._share()
-            if share.high - share.low == 1:  # keeps the ranks of a backend apart after their number has changed
+            # Keeps the ranks of a backend apart after their number has changed.
+            if share.high - share.low == 1:
                 self._position += -self._position % share.ranks
             yield [self._next(share) for _ in range(share.ranks)][share.rank]
 
@@ -59,15 +70,26 @@ class SiteSampler(torch.utils.data.Sampler[int]):
             return offset
         if epoch != self._epoch:
             generator = torch.Generator().manual_seed(1_000_003 * self._seed + epoch)
-            self._epoch, self._order = epoch, torch.randperm(self._size, generator=generator, device="cpu")
+            self._epoch, self._order = (
+                epoch,
+                torch.randperm(self._size, generator=generator, device="cpu"),
+            )
         return int(self._order[offset])
 
 
 def find_batch_sampler(loader: Any) -> tuple[Any, bool]:
-    """Return the loader's BatchSampler if its sampler is a standard one, and whether Accelerate divides its batches among ranks."""
+    """Return the loader's BatchSampler if its sampler is a standard one, and whether Accelerate
+    divides its batches among ranks.
+    """
     outer = getattr(loader, "batch_sampler", None)
     inner: Any = getattr(outer, "batch_sampler", outer)
-    standard = (torch.utils.data.RandomSampler, torch.utils.data.SequentialSampler, torch.utils.data.DistributedSampler)
+    standard = (
+        torch.utils.data.RandomSampler,
+        torch.utils.data.SequentialSampler,
+        torch.utils.data.DistributedSampler,
+    )
     sampler = getattr(inner, "sampler", None)
-    is_supported = isinstance(sampler, standard) and type(sampler).__name__ != "DistributedSamplerWrapper"
+    is_supported = (
+        isinstance(sampler, standard) and type(sampler).__name__ != "DistributedSamplerWrapper"
+    )
     return inner if is_supported else None, inner is not outer

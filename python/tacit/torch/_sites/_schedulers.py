@@ -19,23 +19,35 @@ class Schedulers:
 
     def __init__(self, schedulers: list[Any], optimizers: Sequence[Any], steps: int | None) -> None:
         self.on_plateau = [one for one in schedulers if isinstance(one, ReduceLROnPlateau)]
-        self._per_step, self._steps = [_unwrap(one) for one in schedulers if one not in self.on_plateau], steps
+        self._per_step, self._steps = (
+            [_unwrap(one) for one in schedulers if one not in self.on_plateau],
+            steps,
+        )
         self._optimizers, self._skipped = optimizers, Skipped()
 
     def check(self, step: int) -> None:
         for one in self._per_step:
             if self._steps is not None and one.last_epoch > step + 0.1 * self._steps:
-                remedy = "it is set back" if isinstance(one, _REWINDABLE) else "pass `state`, or do not load the scheduler"
-                warn(f"the scheduler is at step {one.last_epoch}, but the job is at step {step}; {remedy}")
+                remedy = (
+                    "it is set back"
+                    if isinstance(one, _REWINDABLE)
+                    else "pass `state`, or do not load the scheduler"
+                )
+                warn(
+                    f"the scheduler is at step {one.last_epoch}, but the job is at step {step}; "
+                    f"{remedy}"
+                )
 
     def move_to(self, step: int, skipped: Skipped) -> None:
         for optimizer, lr in zip(self._optimizers, skipped.lrs if skipped != self._skipped else ()):
-            if any(one.optimizer is optimizer for one in self.on_plateau):  # the site may have missed a reduction
+            # The site may have missed a reduction.
+            if any(one.optimizer is optimizer for one in self.on_plateau):
                 _scale_lr(optimizer, lr)
         self._skipped = skipped
         step = min(step, (self._steps or step + 1) - 1)
         for one in self._per_step:
-            if one.last_epoch > step and isinstance(one, _REWINDABLE):  # steps were lost, or are another site's
+            # Steps were lost, or are another site's.
+            if one.last_epoch > step and isinstance(one, _REWINDABLE):
                 one.last_epoch = step - 1
             advance(one, step - one.last_epoch)
 
@@ -60,7 +72,9 @@ class AgreedPlateau:
         def step(own: Any, *args: Any, **kwargs: Any) -> None:
             self._class.step(own, *args, **kwargs)
             own.best, own.num_bad_epochs, own.cooldown_counter, lr = agree(
-                [own.best, own.num_bad_epochs, own.cooldown_counter, largest_lr(own.optimizer)], "plateau")
+                [own.best, own.num_bad_epochs, own.cooldown_counter, largest_lr(own.optimizer)],
+                "plateau",
+            )
             _scale_lr(own.optimizer, lr)
 
         scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": step})
@@ -70,9 +84,12 @@ class AgreedPlateau:
 
 
 def _unwrap(scheduler: Any) -> Any:
-    if type(scheduler).__name__ == "DeepSpeedSchedulerWrapper":  # Accelerate's, which leaves the steps to the engine
+    # Accelerate's, which leaves the steps to the engine.
+    if type(scheduler).__name__ == "DeepSpeedSchedulerWrapper":
         scheduler = scheduler.scheduler
-    return _deepspeed.Scheduler(scheduler) if hasattr(scheduler, "last_batch_iteration") else scheduler
+    return (
+        _deepspeed.Scheduler(scheduler) if hasattr(scheduler, "last_batch_iteration") else scheduler
+    )
 
 
 def _scale_lr(optimizer: Any, largest: float) -> None:

@@ -25,16 +25,20 @@ from .._replica._ranks import Followers, Ranks
 from .._replica._replica import Tensors
 from ._state import Offer, State
 
-# The offsets are folded into the residual beyond either limit. The second applies from the third round on.
+# The offsets are folded into the residual beyond either limit. The second applies from the third
+# round on.
 _MAX_MISSED_ROUNDS, _MAX_MISSED_BYTES = 200, 1 << 25
 
 
 class ShardedState(State):
-    """Implements `tacit_storage.run_pass`. Each rank owns a range of the shared model and of the residual.
+    """Implements `tacit_storage.run_pass`.
 
-    The trained model is `shared + share * residual + offsets`, plus the change that training has made since the last exchange.
-    The offsets are compressed: this site's message, and the negative of each round that has reached the shared model since. So
-    rounds continue while the script is busy, and no copy of the model is needed to find its change.
+    Each rank owns a range of the shared model and of the residual.
+
+    The trained model is `shared + share * residual + offsets`, plus the change that training has
+    made since the last exchange. The offsets are compressed: this site's message, and the negative
+    of each round that has reached the shared model since. So rounds continue while the script is
+    busy, and no copy of the model is needed to find its change.
 
     Args:
         model: The trained weights.
@@ -45,14 +49,25 @@ class ShardedState(State):
 
     Attributes:
         next_send: On rank 0, the pass that the next offer with `gives` runs.
-        kernel_fraction: The estimated part of an exchange that is spent in kernels, and not on calling them.
+        kernel_fraction: The estimated part of an exchange that is spent in kernels, and not on
+            calling them.
     """
 
-    def __init__(self, model: FlatView, ranks: Ranks, samples: int, on_device: bool,
-                 row_moments: Callable[[Iterable[int]], torch.Tensor]) -> None:
+    def __init__(
+        self,
+        model: FlatView,
+        ranks: Ranks,
+        samples: int,
+        on_device: bool,
+        row_moments: Callable[[Iterable[int]], torch.Tensor],
+    ) -> None:
         super().__init__(ranks, samples)
-        self._row_moments, self._device = row_moments, model.device if on_device else torch.device("cpu")
-        # The script's stream may be waiting for a collective, which must not hold up the background.
+        self._row_moments, self._device = (
+            row_moments,
+            model.device if on_device else torch.device("cpu"),
+        )
+        # The script's stream may be waiting for a collective, which must not hold up the
+        # background.
         self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
         self._kernels = kernels_for(self._device) if on_device else HostKernels()
         self._piece = min(ranks.gather(self._kernels.piece))
@@ -61,8 +76,12 @@ class ShardedState(State):
         self._bounds = [len(model.span) * k // ranks.size for k in range(ranks.size + 1)]
         self._owned = list(itertools.starmap(range, itertools.pairwise(self._bounds)))  # by rank
         # A range later grows to the end of a block; see _align.
-        self._held = [model.span[owned.start:owned.stop + MAX_BLOCK_SIZE] for owned in self._owned]
-        self._shared = torch.zeros(len(self._held[ranks.rank]), dtype=torch.float32, device=self._device)
+        self._held = [
+            model.span[owned.start : owned.stop + MAX_BLOCK_SIZE] for owned in self._owned
+        ]
+        self._shared = torch.zeros(
+            len(self._held[ranks.rank]), dtype=torch.float32, device=self._device
+        )
         self._residual = torch.zeros_like(self._shared)
         self._has_residual = False  # otherwise that vector only helps to describe the model
         self._received = 0  # elements of a new shared model, which wait in the residual
@@ -71,14 +90,28 @@ class ShardedState(State):
         self.next_send: Pass | None = None
         self._is_intact = True
         with self._passing():
-            self._visit(model, self._even_pieces(), lambda span, own: self._part(self._shared, span).copy_(own), writes=False)
+            self._visit(
+                model,
+                self._even_pieces(),
+                lambda span, own: self._part(self._shared, span).copy_(own),
+                writes=False,
+            )
         self.followers = Followers(self, ranks)
 
-    def bind(self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors],
-             run_pass: Callable[[Pass], None]) -> None:
+    def bind(
+        self,
+        session: Session,
+        shapes: Mapping[str, torch.Size],
+        statistics: Mapping[Role, Tensors],
+        run_pass: Callable[[Pass], None],
+    ) -> None:
         storage = _Storage(self, run_pass)
         session._set_storage(_callbacks.Storage(storage))
-        session._bind_tensors(Role.PARAMETERS, [_arrays.make_tensor(*item, "float32", address=1) for item in shapes.items()], 0)
+        session._bind_tensors(
+            Role.PARAMETERS,
+            [_arrays.make_tensor(*item, "float32", address=1) for item in shapes.items()],
+            0,
+        )
         for role, tensors in statistics.items():
             session.bind(role, tensors)
             storage.views[role, 0] = FlatView(tensors.values(), None)
@@ -94,15 +127,23 @@ class ShardedState(State):
             self._send(model)
         else:
             with self._passing():
-                self._visit(model, self._even_pieces(), lambda span, own: own.sub_(self._last_written(span)).add_(
-                    model.round(span, self._part(self._shared, span).clone())))
+                self._visit(
+                    model,
+                    self._even_pieces(),
+                    lambda span, own: own.sub_(self._last_written(span)).add_(
+                        model.round(span, self._part(self._shared, span).clone())
+                    ),
+                )
                 self._describe_model(model, 0, [])
         self._ranks.barrier()  # rank 0 may start a pass in the background next
 
     def load_shared(self, model: FlatView, only_rank_0: bool) -> int:
         with self._lock:
             if not self._is_intact:
-                warn("an error has interrupted a round, so the shared model may contain only a part of that round's update")
+                warn(
+                    "an error has interrupted a round, so the shared model may contain only a "
+                    "part of that round's update"
+                )
             if only_rank_0 and self._ranks.size > 1:
                 for span in pieces(model.span):
                     values = torch.empty(len(span), dtype=torch.float32, device="cpu")
@@ -125,12 +166,16 @@ class ShardedState(State):
     def run(self, source: Pass) -> None:
         """Run a pass without the training threads."""
         with self._lock:
-            self.followers.call("_in_background", "_run", source.kind, Update.view_of(source), results=source)
+            self.followers.call(
+                "_in_background", "_run", source.kind, Update.view_of(source), results=source
+            )
             self.samples = source.total_samples
 
     def transfer(self, name: str, first: int, values: torch.Tensor) -> None:
         with self._lock:
-            self.followers.call("_in_background", name, range(first, first + len(values)), values=values)
+            self.followers.call(
+                "_in_background", name, range(first, first + len(values)), values=values
+            )
 
     # Passes over the model, on the training threads.
 
@@ -138,26 +183,46 @@ class ShardedState(State):
         source, self.next_send = self.next_send, None
         with self._passing():
             update: Update = self._ranks.broadcast(source and Update.view_of(source))
-            results = self._take_update(model, update).to("cpu", non_blocking=self._stream is not None)
+            results = self._take_update(model, update).to(
+                "cpu", non_blocking=self._stream is not None
+            )
         results = self._ranks.sum(results)
         if source is not None:
             ctypes.memmove(source.samples, results[1:].data_ptr(), results[1:].nbytes)
             source.squared_norm, self.samples = float(results[0]), source.total_samples
 
     def _take_update(self, model: FlatView, update: Update) -> torch.Tensor:
-        """Run `TACIT_PASS_SEND`. Return this rank's part of the change's squared norm, followed by that of its samples."""
+        """Run `TACIT_PASS_SEND`.
+
+        Return this rank's part of the change's squared norm, followed by that of its samples.
+        """
         spans = self._align(update.own) if update.own else self._even_pieces()
         mean, held = self._distribute(self._ranks, update.mean), self._held[self._ranks.rank]
-        own = [term.covering(held).allocated(self._device, self._offsets) for term in update.own]  # a piece reads these first
-        results = torch.zeros(1 + len(update.sample_indices), dtype=torch.float32, device=self._device)
+        # A piece reads these first.
+        own = [term.covering(held).allocated(self._device, self._offsets) for term in update.own]
+        results = torch.zeros(
+            1 + len(update.sample_indices), dtype=torch.float32, device=self._device
+        )
         if update.matrices:
             self._measure_rows(update)
-        local = dataclasses.replace(update, own=own, mean=mean, decay=update.decay if self._has_residual else 0)
-        send = self._kernels.sender(local, [term.scaled(-1) for term in self._offsets], self._share, results)
+        local = dataclasses.replace(
+            update, own=own, mean=mean, decay=update.decay if self._has_residual else 0
+        )
+        send = self._kernels.sender(
+            local, [term.scaled(-1) for term in self._offsets], self._share, results
+        )
 
         def send_piece(span: range, values: torch.Tensor) -> torch.Tensor:
             rounded = self._last_written(span) if self._written.rounds(span) else None
-            send(Piece(span, values, self._part(self._shared, span), self._part(self._residual, span), rounded))
+            send(
+                Piece(
+                    span,
+                    values,
+                    self._part(self._shared, span),
+                    self._part(self._residual, span),
+                    rounded,
+                )
+            )
             return values
 
         self._visit(model, spans, send_piece)
@@ -168,7 +233,9 @@ class ShardedState(State):
 
     def _measure_rows(self, update: Update) -> None:
         moments = self._ranks.sum(self._row_moments(matrix.index for matrix in update.matrices))
-        for matrix, own in zip(update.matrices, moments.split([len(matrix.own) for matrix in update.matrices])):
+        for matrix, own in zip(
+            update.matrices, moments.split([len(matrix.own) for matrix in update.matrices])
+        ):
             torch.div(own, own.mean(), out=matrix.own)
 
     def _last_written(self, span: range) -> torch.Tensor:
@@ -177,25 +244,44 @@ class ShardedState(State):
         return self._written.round(span, self._kernels.add_all(self._offsets, span, base))
 
     def _describe_model(self, model: FlatView, share: float, offsets: list[Term]) -> None:
-        self._written, self._share, self._offsets = model, share, offsets  # the view knows the precision of that write
+        # The view knows the precision of that write.
+        self._written, self._share, self._offsets = model, share, offsets
         self._missed_rounds = self._missed_bytes = 0
 
     def _write_shared(self, model: FlatView) -> None:
         for owner, spans in enumerate(self._even_pieces()):
             for span in spans:
-                model.write(span, owner, self._part(self._shared, span) if owner == self._ranks.rank else None)
+                model.write(
+                    span,
+                    owner,
+                    self._part(self._shared, span) if owner == self._ranks.rank else None,
+                )
 
-    def _visit(self, model: FlatView, spans: list[list[range]], function: Callable[[range, torch.Tensor], torch.Tensor],
-               writes: bool = True) -> None:
-        """Replace each piece of the model with the result of a function on its owner. The ranks work at the same time."""
+    def _visit(
+        self,
+        model: FlatView,
+        spans: list[list[range]],
+        function: Callable[[range, torch.Tensor], torch.Tensor],
+        writes: bool = True,
+    ) -> None:
+        """Replace each piece of the model with the result of a function on its owner.
+
+        The ranks work at the same time.
+        """
         rank = self._ranks.rank
         for wave in itertools.zip_longest(*spans):
-            values = {owner: model.read(span, owner, may_alias=True) for owner, span in enumerate(wave) if span}
+            values = {
+                owner: model.read(span, owner, may_alias=True)
+                for owner, span in enumerate(wave)
+                if span
+            }
             if (own := values.get(rank)) is not None:
                 try:
                     values[rank] = function(wave[rank], own.to(self._device))
                 except BaseException:
-                    if writes:  # the parameters may hold an intermediate result, and the script may still save them
+                    # The parameters may hold an intermediate result, and the script may still save
+                    # them.
+                    if writes:
                         own.copy_(self._part(self._shared, wave[rank]))
                     raise
             for owner, result in values.items() if writes else ():
@@ -205,14 +291,24 @@ class ShardedState(State):
         return [pieces(owned, self._piece) for owned in self._owned]
 
     def _align(self, message: list[Term]) -> list[list[range]]:
-        """Give each block of a message one owner, and return each rank's pieces. Blocks move if the format changes."""
-        ends = [sum(len(term.covering(range(bound)).span) for term in message) for bound in self._bounds]
+        """Give each block of a message one owner, and return each rank's pieces.
+
+        Blocks move if the format changes.
+        """
+        ends = [
+            sum(len(term.covering(range(bound)).span) for term in message) for bound in self._bounds
+        ]
         before, self._owned = self._owned, list(itertools.starmap(range, itertools.pairwise(ends)))
-        for (source, old), (target, new) in itertools.product(enumerate(before), enumerate(self._owned)):
+        for (source, old), (target, new) in itertools.product(
+            enumerate(before), enumerate(self._owned)
+        ):
             if source != target and (moved := overlap(old, new)):
                 self._move(moved, source, target)
         size = self._piece - self._piece % message[0].layout.block_size
-        return [[span for term in message for span in pieces(overlap(owned, term.span), size)] for owned in self._owned]
+        return [
+            [span for term in message for span in pieces(overlap(owned, term.span), size)]
+            for owned in self._owned
+        ]
 
     def _move(self, span: range, source: int, target: int) -> None:
         if self._ranks.rank in (source, target):
@@ -233,7 +329,10 @@ class ShardedState(State):
     # Passes over the state alone, on the session's thread and its followers.
 
     def _in_background(self, ranks: Ranks, name: str, *arguments: object, **local: object) -> None:
-        with torch.cuda.stream(self._stream) if self._stream else contextlib.nullcontext(), self._passing():
+        with (
+            torch.cuda.stream(self._stream) if self._stream else contextlib.nullcontext(),
+            self._passing(),
+        ):
             getattr(self, name)(ranks, *arguments, **local)
 
     def _run(self, ranks: Ranks, kind: int, update: Update, results: Pass | None = None) -> None:
@@ -255,21 +354,28 @@ class ShardedState(State):
             if results is not None:
                 results.squared_norm = float(total)
 
-    def _add_terms(self, ranks: Ranks, terms: list[Term], vector: torch.Tensor, share: float) -> None:
+    def _add_terms(
+        self, ranks: Ranks, terms: list[Term], vector: torch.Tensor, share: float
+    ) -> None:
         """Add to a vector of which the model contains a `share`, without changing the model."""
         local, spans = self._distribute(ranks, terms), self._even_pieces()[ranks.rank]
         self._missed_rounds += 1
         self._missed_bytes += sum(term.data.nbytes for term in terms) // ranks.size
-        is_large = self._missed_rounds > 2 and self._missed_bytes > max(_MAX_MISSED_BYTES, self._bounds[1] // 4)
+        is_large = self._missed_rounds > 2 and self._missed_bytes > max(
+            _MAX_MISSED_BYTES, self._bounds[1] // 4
+        )
         folds = is_large or self._missed_rounds > _MAX_MISSED_ROUNDS
         if not folds:  # the bytes must outlive the pass
             local = [term.uploaded(self._device) for term in local]
         self._offsets = self._offsets + [term.scaled(-share) for term in local]
         for span in spans:
             self._kernels.add_all(local, span, self._part(vector, span))
-        if folds:  # this keeps the model's change, but drops the compression error, which is stale by now
+        # This keeps the model's change, but drops the compression error, which is stale by now.
+        if folds:
             for span in spans:
-                self._kernels.add_all(self._offsets, span, self._part(self._residual, span).mul_(self._share))
+                self._kernels.add_all(
+                    self._offsets, span, self._part(self._residual, span).mul_(self._share)
+                )
             self._describe_model(self._written, 1, [])
             self._has_residual = False
 
@@ -280,7 +386,10 @@ class ShardedState(State):
             ranks.move(staged, owner, 0)
 
     def _write(self, ranks: Ranks, span: range, values: torch.Tensor | None = None) -> None:
-        """Receive a piece of a new shared model. What the model contains of the residual becomes part of its change."""
+        """Receive a piece of a new shared model.
+
+        What the model contains of the residual becomes part of its change.
+        """
         self.must_discard |= not self._has_residual and self._share != 0
         self._share, self._has_residual, self._received = 0, False, span.stop
         for owner, common, staged in self._staged_parts(span, values):
@@ -288,9 +397,15 @@ class ShardedState(State):
             if owner == ranks.rank:
                 _staging.copy(self._part(self._residual, common), staged)
 
-    def _staged_parts(self, span: range, values: torch.Tensor | None) -> Iterator[tuple[int, range, torch.Tensor]]:
-        """Yield each owner's part of a range, and its place in host memory, which is within `values` on rank 0."""
-        values = torch.empty(len(span), dtype=torch.float32, device="cpu") if values is None else values
+    def _staged_parts(
+        self, span: range, values: torch.Tensor | None
+    ) -> Iterator[tuple[int, range, torch.Tensor]]:
+        """Yield each owner's part of a range, and its place in host memory, which is within
+        `values` on rank 0.
+        """
+        values = (
+            torch.empty(len(span), dtype=torch.float32, device="cpu") if values is None else values
+        )
         for owner, owned in enumerate(self._owned):
             if common := overlap(span, owned):
                 yield owner, common, part(values, span, common)
@@ -316,7 +431,11 @@ class ShardedState(State):
         """Run a pass in float32, and wait for it, because the next one may use another stream."""
         was_intact, self._is_intact = self._is_intact, False
         _in_use = self._offsets  # once freed, their memory returns to the stream that allocated it
-        with torch.inference_mode(False), torch.no_grad(), torch.autocast(self._device.type, enabled=False):
+        with (
+            torch.inference_mode(False),
+            torch.no_grad(),
+            torch.autocast(self._device.type, enabled=False),
+        ):
             yield
         if self._stream is not None:
             torch.cuda.current_stream(self._device).synchronize()

@@ -52,48 +52,73 @@ class Site:
     site.end()
     ```
 
-    A site is an ordinary job: one process, or all ranks of the default process group, with DistributedDataParallel or
-    `fully_shard`. Sites train at their own speeds, and may join, fail and return at any time. All ranks of a site must call the
-    constructor and each method together. Create the site after loading any checkpoint. The constructor returns once the site
-    has the job's model.
+    A site is an ordinary job: one process, or all ranks of the default process group, with
+    DistributedDataParallel or `fully_shard`. Sites train at their own speeds, and may join, fail
+    and return at any time. All ranks of a site must call the constructor and each method together.
+    Create the site after loading any checkpoint. The constructor returns once the site has the
+    job's model.
 
-    Under one launcher across hosts, each host is a site. DistributedDataParallel then communicates only within it, and the script
-    keeps its own steps and sampler.
+    Under one launcher across hosts, each host is a site. DistributedDataParallel then communicates
+    only within it, and the script keeps its own steps and sampler.
 
     Args:
-        model: The model, on its final device and with any adapters added. Its trainable parameters are synchronized, and its
-            frozen parameters must be the same on all sites.
-        optimizer: Its optimizer, or a list of several in the order in which the script steps them. They are not wrapped; the
-            site acts after each step of the last one.
-        method: A `tacit.Method` such as `tacit.DiLoCo(period=100)`, a name from `tacit list recipes`, the path of a .toml
-            file, or TOML text. The default adapts to the speed of the network.
-        batch_size: The samples that one rank of the unmodified script processes per optimizer step, in all micro-batches.
-        steps: The steps of the unmodified script. The job is `finished` once all sites together have processed as many
-            samples. The last step waits for the final model, and any later step is undone.
-        scheduler: A learning rate scheduler that the script steps after each step, or a list of several. It follows `step`
-            if that skips values. A ReduceLROnPlateau instead makes the same decisions on all sites; see `agree`.
-        state: The result of `state_dict` for the weights that the model has loaded. A job continues from the most advanced
-            model of any of its sites.
-        scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken without gradients instead.
+        model: The model, on its final device and with any adapters added. Its trainable parameters
+            are synchronized, and its frozen parameters must be the same on all sites.
+        optimizer: Its optimizer, or a list of several in the order in which the script steps them.
+            They are not wrapped; the site acts after each step of the last one.
+        method: A `tacit.Method` such as `tacit.DiLoCo(period=100)`, a name from
+            `tacit list recipes`, the path of a .toml file, or TOML text. The default adapts to the
+            speed of the network.
+        batch_size: The samples that one rank of the unmodified script processes per optimizer step,
+            in all micro-batches.
+        steps: The steps of the unmodified script. The job is `finished` once all sites together
+            have processed as many samples. The last step waits for the final model, and any later
+            step is undone.
+        scheduler: A learning rate scheduler that the script steps after each step, or a list of
+            several. It follows `step` if that skips values. A ReduceLROnPlateau instead makes the
+            same decisions on all sites; see `agree`.
+        state: The result of `state_dict` for the weights that the model has loaded. A job continues
+            from the most advanced model of any of its sites.
+        scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken
+            without gradients instead.
         options: The fields of `tacit.torch.Options`.
 
     Raises:
-        tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method, shapes or frozen weights
-            differ from the job's, or the sites at `join` belong to another job.
+        tacit.ConfigError: A setting or the sharding is unsupported, or the secret, version, method,
+            shapes or frozen weights differ from the job's, or the sites at `join` belong to another
+            job.
         tacit.TimeoutError: No site answered within `timeout_s`.
     """
 
-    _leftovers: ClassVar[list[Any]] = []  # hooks and process groups of closed sites, until the script creates another site
+    # Hooks and process groups of closed sites, until the script creates another site.
+    _leftovers: ClassVar[list[Any]] = []
     _open: ClassVar[weakref.WeakSet[Site]] = weakref.WeakSet()
 
-    def __init__(self, model: torch.nn.Module, optimizer: Optimizer | Sequence[Optimizer], method: MethodLike = "auto", *,
-                 batch_size: int, steps: int | None = None, scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
-                 state: Mapping[str, Any] | None = None, scaler: torch.amp.GradScaler | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        method: MethodLike = "auto",
+        *,
+        batch_size: int,
+        steps: int | None = None,
+        scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        state: Mapping[str, Any] | None = None,
+        scaler: torch.amp.GradScaler | None = None,
+        **options: Any,
+    ) -> None:
         optimizers = _as_list(optimizer)
-        if not (isinstance(model, torch.nn.Module) and optimizers and all(hasattr(one, "param_groups") for one in optimizers)):
+        if not (
+            isinstance(model, torch.nn.Module)
+            and optimizers
+            and all(hasattr(one, "param_groups") for one in optimizers)
+        ):
             raise TypeError("call tacit.torch.Site(model, optimizer, ...)")
         if batch_size < 1 or (steps is not None and steps < 1):
-            raise ConfigError(f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may also be None")
+            raise ConfigError(
+                f"batch_size and steps must be positive, got {batch_size} and {steps}; steps may "
+                "also be None"
+            )
         _remove(Site._leftovers)
         self._options = parse_options(options)
         self._replica = Replica(model, plain_optimizers(optimizers), self._options.master_weights)
@@ -101,18 +126,34 @@ class Site:
         self._ranks, self._steps = self._launch.ranks, steps
         self._schedulers = Schedulers(_as_list(scheduler), self._replica.optimizers, steps)
         self._needs_loss = MethodFlag.LOSS in method_flags(method)
-        self._uses_loss = self._needs_loss or bool(self._options.output_dir or self._options.log_every)
+        self._uses_loss = self._needs_loss or bool(
+            self._options.output_dir or self._options.log_every
+        )
         self._losses: list[SupportsFloat] = []  # of this step
         self._shared_samples: int | None = None  # within `shared_model`
-        self._averaged: dict[Optimizer, object] = {}  # the gradients of the optimizers that have yet to step
+        # The gradients of the optimizers that have yet to step.
+        self._averaged: dict[Optimizer, object] = {}
         self._trains_alone = False
         self._late_steps = 0  # after the job has finished
         self._hooks: list[Any] = []
         self._initial_buffers = self._replica.buffer_checksum()
         if state and len({state.get("weights"), self._replica.signature()} - {None}) > 1:
-            warn("the model's weights are not those that were saved with `state`; load them before creating the site")
-        script = Script(self._replica, self._launch, method, batch_size, steps, state or {"samples": 0}, self._options)
-        self._driver: Driver = DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
+            warn(
+                "the model's weights are not those that were saved with `state`; load them "
+                "before creating the site"
+            )
+        script = Script(
+            self._replica,
+            self._launch,
+            method,
+            batch_size,
+            steps,
+            state or {"samples": 0},
+            self._options,
+        )
+        self._driver: Driver = (
+            DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
+        )
         self._data = Data(script, self._driver)
         scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
         self._check_optimizers(scaler)
@@ -123,10 +164,12 @@ class Site:
             self._finish_if_due()
         saved_step = script.state.get("script_samples", self.samples) // self._driver.batch_size
         self._schedulers.check(max(self.step, saved_step))
-        # A site that divides the batch returns to its saved step, although the model may include later ones of other sites.
+        # A site that divides the batch returns to its saved step, although the model may include
+        # later ones of other sites.
         first_step = self.step if self._launch.is_divided else min(self.step, saved_step)
         self._schedulers.move_to(first_step, self._driver.progress.skipped)
-        self._unstepped = self._replica.local_checksums(with_statistics=False)  # empty after the first step
+        # Empty after the first step.
+        self._unstepped = self._replica.local_checksums(with_statistics=False)
         Site._open.add(self)
 
     @property
@@ -148,8 +191,8 @@ class Site:
     def step(self) -> int:
         """The job's completed steps. Use it as the loop's counter.
 
-        If the sites divide the batch, it skips only the steps that this site has missed. Otherwise it also counts the other sites'
-        steps, and may skip any value but `steps`.
+        If the sites divide the batch, it skips only the steps that this site has missed. Otherwise
+        it also counts the other sites' steps, and may skip any value but `steps`.
         """
         step = self.samples // self._driver.batch_size
         return min(step, self._steps or step) + self._late_steps
@@ -166,7 +209,10 @@ class Site:
 
     @property
     def finished(self) -> bool:
-        """Whether the job has ended, so that its model is final. It is the same on all ranks of the site."""
+        """Whether the job has ended, so that its model is final.
+
+        It is the same on all ranks of the site.
+        """
         return self._driver.is_finished
 
     @property
@@ -176,47 +222,66 @@ class Site:
 
     @property
     def holds_shared_model(self) -> bool:
-        """Whether the parameters are those of the shared model, as they are within `shared_model` and after `end`."""
-        return self._shared_samples is not None or (self.finished and not self._hooks and not self._trains_alone)
+        """Whether the parameters are those of the shared model, as they are within `shared_model`
+        and after `end`.
+        """
+        return self._shared_samples is not None or (
+            self.finished and not self._hooks and not self._trains_alone
+        )
 
     def report_loss(self, loss: SupportsFloat) -> None:
-        """Pass the loss of a batch before the optimizer's step. Methods that adapt to the loss need it, or a closure.
+        """Pass the loss of a batch before the optimizer's step.
+
+        Methods that adapt to the loss need it, or a closure.
 
         Args:
-            loss: This rank's loss. With gradient accumulation, the step's loss is the mean of all calls.
+            loss: This rank's loss. With gradient accumulation, the step's loss is the mean of all
+                calls.
         """
         if self._uses_loss and self._hooks:
             self._losses.append(loss.detach() if isinstance(loss, torch.Tensor) else loss)
 
-    def shard(self, data: _Value, seed: int = 0, *, accumulation_steps: int | None = None) -> _Value:
+    def shard(
+        self, data: _Value, seed: int = 0, *, accumulation_steps: int | None = None
+    ) -> _Value:
         """Divide the training data among the sites. Call it before the first step.
 
-        Independent sites then divide each batch in proportion to their speeds, so that the job keeps the script's batch and its
-        number of steps. The division follows sites that join, leave or slow down.
+        Independent sites then divide each batch in proportion to their speeds, so that the job
+        keeps the script's batch and its number of steps. The division follows sites that join,
+        leave or slow down.
 
         Args:
-            data: A DataLoader, an iterator of micro-batches, or a function without arguments that returns the next one.
-            seed: Random seed for a loader with a standard sampler. It must be the same on all sites.
-            accumulation_steps: The script's micro-batches per step. The sites then divide those before they split any, and the
-                script must use the property `accumulation_steps` in place of its own number, also to scale the loss.
+            data: A DataLoader, an iterator of micro-batches, or a function without arguments that
+                returns the next one.
+            seed: Random seed for a loader with a standard sampler. It must be the same on all
+                sites.
+            accumulation_steps: The script's micro-batches per step. The sites then divide those
+                before they split any, and the script must use the property `accumulation_steps` in
+                place of its own number, also to scale the loss.
 
         Returns:
-            An iterator or function to use instead of `data`. A DataLoader is changed in place, and returned.
+            An iterator or function to use instead of `data`. A DataLoader is changed in place, and
+                returned.
 
         Raises:
-            tacit.ConfigError: The data cannot be divided, or another site has a different batch or number of steps.
+            tacit.ConfigError: The data cannot be divided, or another site has a different batch or
+                number of steps.
         """
         if accumulation_steps is not None and self._replica.uses_zero:
-            raise ConfigError("DeepSpeed's engine counts the micro-batches itself; omit accumulation_steps")
+            raise ConfigError(
+                "DeepSpeed's engine counts the micro-batches itself; omit accumulation_steps"
+            )
         self._check_stepped()
         result = self._data.shard(data, seed, accumulation_steps)
         self._catch_up()
         return cast(_Value, result)
 
     def agree(self, value: _Value, name: str = "value") -> _Value:
-        """Return one site's value on all sites, so that they make the same decision, such as to stop early.
+        """Return one site's value on all sites, so that they make the same decision, such as to
+        stop early.
 
-        It waits for the other sites to reach this step. Independent sites that do not divide the batch each get their own value.
+        It waits for the other sites to reach this step. Independent sites that do not divide the
+        batch each get their own value.
 
         Args:
             value: A number, or another small value that JSON can represent.
@@ -230,35 +295,49 @@ class Site:
             return cast(_Value, self._driver.gather(name, value)[0])
 
     def stats(self) -> dict[str, float]:
-        """Return the job's throughput, this site's waiting and traffic, the current plan and each site's share.
+        """Return the job's throughput, this site's waiting and traffic, the current plan and each
+        site's share.
 
-        It does not communicate, and is empty on all but rank 0 of a site. With a `backend`, use the `session` instead.
+        It does not communicate, and is empty on all but rank 0 of a site. With a `backend`, use the
+        `session` instead.
         """
         return self._driver.stats()
 
     @contextlib.contextmanager
     def shared_model(self, only_rank_0: bool = False, synchronize: bool = False) -> Iterator[None]:
-        """Replace the parameters with those of the shared model for the duration of the block, to evaluate or save it.
+        """Replace the parameters with those of the shared model for the duration of the block, to
+        evaluate or save it.
 
-        The other sites keep training. Running statistics, such as those of batch normalization, remain this site's own. After
-        an error or `close`, the block has the last shared model that this site has received.
+        The other sites keep training. Running statistics, such as those of batch normalization,
+        remain this site's own. After an error or `close`, the block has the last shared model that
+        this site has received.
 
         Args:
-            only_rank_0: Replace only rank 0's parameters, so that the others need not call this. Not with shards or a backend.
-            synchronize: If the sites divide the batch, wait until all have reached this step, so that the block has the same
-                weights on each. Use it for the best checkpoint, or to update an exponential moving average.
+            only_rank_0: Replace only rank 0's parameters, so that the others need not call this.
+                Not with shards or a backend.
+            synchronize: If the sites divide the batch, wait until all have reached this step, so
+                that the block has the same weights on each. Use it for the best checkpoint, or to
+                update an exponential moving average.
         """
         if only_rank_0 and synchronize:
-            raise ConfigError("all ranks must call shared_model(synchronize=True), without only_rank_0")
+            raise ConfigError(
+                "all ranks must call shared_model(synchronize=True), without only_rank_0"
+            )
         if only_rank_0 and self._needs_all_ranks():
-            raise ConfigError("with a sharded model or a backend, all ranks must call shared_model(), without only_rank_0")
+            raise ConfigError(
+                "with a sharded model or a backend, all ranks must call shared_model(), without "
+                "only_rank_0"
+            )
         if self.holds_shared_model or (only_rank_0 and self._ranks.rank > 0):
             yield
             return
         with self._communicating():
             self._check_stepped()
             self._shared_samples = self._driver.load_shared_model(only_rank_0)
-            while synchronize and len(set(self._driver.gather("shared model", self._shared_samples))) > 1:
+            while (
+                synchronize
+                and len(set(self._driver.gather("shared model", self._shared_samples))) > 1
+            ):
                 self._driver.load_own_model(0)
                 self._shared_samples = self._driver.load_shared_model(False)
         try:
@@ -270,9 +349,12 @@ class Site:
         self._load_own_model()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to save with the model. Call it within `shared_model`, or after `end`. Any rank may call this alone.
+        """Return the state to save with the model.
 
-        With a `backend`, it includes the method's state, so that training resumes bitwise identically if each rank loads its own.
+        Call it within `shared_model`, or after `end`. Any rank may call this alone.
+
+        With a `backend`, it includes the method's state, so that training resumes bitwise
+        identically if each rank loads its own.
 
         Raises:
             tacit.Error: The model holds this site's own weights, from which a job cannot resume.
@@ -280,21 +362,29 @@ class Site:
         return self._progress_dict() | self._driver.state_dict()
 
     def end(self) -> None:
-        """Contribute this site's last steps and wait until all sites have finished. They then hold the same model.
+        """Contribute this site's last steps and wait until all sites have finished.
 
-        If the sites divide the batch, this ends the job for the others too. To let them continue, call `close` instead.
+        They then hold the same model.
+
+        If the sites divide the batch, this ends the job for the others too. To let them continue,
+        call `close` instead.
         """
         if not self._hooks:
             return
         if self._ranks.rank == 0 and self._replica.buffer_checksum() != self._initial_buffers:
-            warn("the model's buffers have changed in training. Only running statistics are synchronized, so the other buffers "
-                 "differ between sites")
+            warn(
+                "the model's buffers have changed in training. Only running statistics are "
+                "synchronized, so the other buffers differ between sites"
+            )
         if self.finished:  # another optimizer may have stepped since
             before = self._replica.local_checksums() if self._ranks.rank == 0 else None
             self._driver.load_final_model()
             if before is not None and self._replica.local_checksums() != before:
-                warn("the model was changed after the job had finished, which has been undone. Call end() before changing the "
-                     "final model, and pass all of the script's optimizers to the site")
+                warn(
+                    "the model was changed after the job had finished, which has been undone. "
+                    "Call end() before changing the final model, and pass all of the script's "
+                    "optimizers to the site"
+                )
         else:
             with self._communicating():
                 self._check_stepped()
@@ -305,7 +395,10 @@ class Site:
         Site._leftovers += [self._ranks, self._launch.world]
 
     def close(self) -> None:
-        """Leave the job at once. The other sites continue without this one. Any rank may call this alone."""
+        """Leave the job at once.
+
+        The other sites continue without this one. Any rank may call this alone.
+        """
         atexit.unregister(self._at_exit)
         if self._hooks:
             _remove(self._hooks)
@@ -323,35 +416,72 @@ class Site:
         self.close() if exception_type else self.end()
 
     def _needs_all_ranks(self) -> bool:
-        return self._replica.is_sharded or self._replica.uses_zero or (self.session is not None and self.session.active)
+        return (
+            self._replica.is_sharded
+            or self._replica.uses_zero
+            or (self.session is not None and self.session.active)
+        )
 
     def _progress_dict(self) -> dict[str, Any]:
         if not self.holds_shared_model:
-            raise Error("call state_dict(), and save the model, within `with site.shared_model():` or after site.end()")
+            raise Error(
+                "call state_dict(), and save the model, within `with site.shared_model():` or "
+                "after site.end()"
+            )
         samples = self.samples if self._shared_samples is None else self._shared_samples
-        state = {"job_name": self.job_name, "samples": samples, "is_final": self.finished, "weights": self._replica.signature()}
-        return state | ({"script_samples": self.samples} if self._data.selection or self._launch.count > 1 else {})
+        state = {
+            "job_name": self.job_name,
+            "samples": samples,
+            "is_final": self.finished,
+            "weights": self._replica.signature(),
+        }
+        return state | (
+            {"script_samples": self.samples}
+            if self._data.selection or self._launch.count > 1
+            else {}
+        )
 
     def _check_optimizers(self, scaler: Any) -> None:
         own = set(map(id, self._replica.parameters.values()))
-        if any(id(parameter) in own for site in Site._open for parameter in site._replica.parameters.values()):
-            raise ConfigError("another site already synchronizes this model; call its end(), or pass all optimizers to one site")
+        if any(
+            id(parameter) in own
+            for site in Site._open
+            for parameter in site._replica.parameters.values()
+        ):
+            raise ConfigError(
+                "another site already synchronizes this model; call its end(), or pass all "
+                "optimizers to one site"
+            )
         uses_zero = self._replica.uses_zero
-        if not uses_zero and any(hasattr(p, "_hp_mapping") for p in self._replica.parameters.values()):
-            raise ConfigError("pass the optimizer that deepspeed.initialize returns, not the one that it has wrapped")
+        if not uses_zero and any(
+            hasattr(p, "_hp_mapping") for p in self._replica.parameters.values()
+        ):
+            raise ConfigError(
+                "pass the optimizer that deepspeed.initialize returns, not the one that it has "
+                "wrapped"
+            )
         if uses_zero and self._launch.world.size > self._ranks.size:
-            raise ConfigError("DeepSpeed would send its gradients and weights between the sites of this launch; give each site its "
-                              "own launcher, and connect them with TACIT_JOIN")
+            raise ConfigError(
+                "DeepSpeed would send its gradients and weights between the sites of this "
+                "launch; give each site its own launcher, and connect them with TACIT_JOIN"
+            )
         if not (self._driver.reads_gradients or self._options.max_norm):
             return
         if uses_zero:
-            raise ConfigError("DeepSpeed does not expose its gradients; use a method that only averages models, without max_norm")
+            raise ConfigError(
+                "DeepSpeed does not expose its gradients; use a method that only averages "
+                "models, without max_norm"
+            )
         if any(masters.in_param_groups for masters in self._replica.masters):
-            raise ConfigError("the optimizer uses the gradients of its master weights, but the method averages or clips those of "
-                              "the model; use a method that only averages models")
+            raise ConfigError(
+                "the optimizer uses the gradients of its master weights, but the method averages "
+                "or clips those of the model; use a method that only averages models"
+            )
         if len(self._replica.optimizers) > 1 and scaler is not None and scaler.is_enabled():
-            raise ConfigError("GradScaler unscales the gradients of several optimizers at different times; use a method that only "
-                              "averages models, without max_norm")
+            raise ConfigError(
+                "GradScaler unscales the gradients of several optimizers at different times; use "
+                "a method that only averages models, without max_norm"
+            )
 
     def _install_hooks(self, model: torch.nn.Module, scaler: Any) -> None:
         replica = self._replica
@@ -360,27 +490,55 @@ class Site:
                 self._hooks.append(uncopied(model.register_forward_pre_hook(require_scaler)))
             self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
         if self._launch.count > 1:
-            self._hooks.append(DdpLimit(model, replica.parameters.values(), self._ranks.device_group))
+            self._hooks.append(
+                DdpLimit(model, replica.parameters.values(), self._ranks.device_group)
+            )
             if self.rank == 0 and not self._launch.has_backend:
-                self._hooks.append(replica.optimizers[-1].register_step_post_hook(once_per_step(CollectiveCounter())))
-            if self.rank == 0 and any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()):
-                warn("SyncBatchNorm communicates in every step; use BatchNorm, or give it a process group within each site")
+                self._hooks.append(
+                    replica.optimizers[-1].register_step_post_hook(
+                        once_per_step(CollectiveCounter())
+                    )
+                )
+            if self.rank == 0 and any(
+                isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()
+            ):
+                warn(
+                    "SyncBatchNorm communicates in every step; use BatchNorm, or give it a "
+                    "process group within each site"
+                )
         if self._driver.in_lockstep or self._options.max_norm:
-            self._hooks.append(replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step)))
+            self._hooks.append(
+                replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step))
+            )
         if self._driver.reads_gradients:
-            self._hooks += [one.register_step_pre_hook(once_per_step(self._before_later_step)) for one in replica.optimizers[1:]]
+            self._hooks += [
+                one.register_step_pre_hook(once_per_step(self._before_later_step))
+                for one in replica.optimizers[1:]
+            ]
         self._hooks += [AgreedPlateau(one, self.agree) for one in self._schedulers.on_plateau]
         self._fingerprint = _Fingerprint(self._driver.fingerprints)
-        self._hooks += [replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),
-                        uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True))]
-        self._hooks += [uncopied(layer._register_load_state_dict_pre_hook(self._before_load)) for layer in replica.module.modules()
-                        if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))]
+        self._hooks += [
+            replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),
+            uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True)),
+        ]
+        self._hooks += [
+            uncopied(layer._register_load_state_dict_pre_hook(self._before_load))
+            for layer in replica.module.modules()
+            if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
+        ]
 
     @contextlib.contextmanager
     def _communicating(self) -> Iterator[None]:
-        """Label a block for PyTorch's profiler. If it fails, leave the job, because the state may be partly updated."""
+        """Label a block for PyTorch's profiler.
+
+        If it fails, leave the job, because the state may be partly updated.
+        """
         try:
-            with torch.profiler.record_function("tacit") if torch._C._autograd._profiler_enabled() else contextlib.nullcontext():
+            with (
+                torch.profiler.record_function("tacit")
+                if torch._C._autograd._profiler_enabled()
+                else contextlib.nullcontext()
+            ):
                 yield
         except BaseException:
             self.close()
@@ -390,19 +548,31 @@ class Site:
         self._shared_samples = None
         with self._communicating():
             self._driver.load_own_model(timeout_s)
-        self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)  # a round may have arrived
+        # A round may have arrived.
+        self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)
 
     def _check_stepped(self) -> None:
-        if self._hooks and self._unstepped and self._unstepped != self._replica.local_checksums(with_statistics=False):
-            raise ConfigError("the weights have changed, but the site's optimizer has never stepped, so they cannot be "
-                              "synchronized; update them with optimizer.step()")
+        if (
+            self._hooks
+            and self._unstepped
+            and self._unstepped != self._replica.local_checksums(with_statistics=False)
+        ):
+            raise ConfigError(
+                "the weights have changed, but the site's optimizer has never stepped, so they "
+                "cannot be synchronized; update them with optimizer.step()"
+            )
 
     def _before_load(self, *_: object) -> None:
         if self._shared_samples is None:
-            raise ConfigError("weights that are loaded now would be sent as an update; load the checkpoint before creating the "
-                              "site or after its end(). To evaluate other weights, load them within shared_model()")
+            raise ConfigError(
+                "weights that are loaded now would be sent as an update; load the checkpoint "
+                "before creating the site or after its end(). To evaluate other weights, load "
+                "them within shared_model()"
+            )
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]] | None:
+    def _before_step(
+        self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]
+    ) -> tuple[Any, dict[str, Any]] | None:
         """Collect the loss, and replace the gradients if the method requires it."""
         if self.finished or self._shared_samples is not None:
             return None
@@ -412,9 +582,13 @@ class Site:
                 results = [closure()]
             if results[0] is not None and not self._losses:
                 self.report_loss(results[0])
-            args, kwargs = args[:1], kwargs | {"closure": lambda: results.pop() if results else closure()}
+            args, kwargs = (
+                args[:1],
+                kwargs | {"closure": lambda: results.pop() if results else closure()},
+            )
         losses, self._losses = self._losses, []
-        # GradScaler sets these attributes of a fused optimizer. It does not step any other after an overflow.
+        # GradScaler sets these attributes of a fused optimizer. It does not step any other after an
+        # overflow.
         if getattr(optimizer, "found_inf", None):
             return args, kwargs
         if (scale := getattr(optimizer, "grad_scale", None)) is not None:
@@ -426,22 +600,35 @@ class Site:
         with self._communicating():
             self._driver.begin_step(loss)
         if self._options.max_norm > 0:
-            torch.nn.utils.clip_grad_norm_(self._replica.parameters.values(), self._options.max_norm)
-        self._averaged = {later: _gradient_versions(later) for later in self._replica.optimizers[1:]}
+            torch.nn.utils.clip_grad_norm_(
+                self._replica.parameters.values(), self._options.max_norm
+            )
+        self._averaged = {
+            later: _gradient_versions(later) for later in self._replica.optimizers[1:]
+        }
         return args, kwargs
 
     def _before_later_step(self, optimizer: Optimizer, *_: object) -> None:
-        if not self.finished and self._averaged.pop(optimizer, None) != _gradient_versions(optimizer):
-            raise ConfigError("the method averages all gradients in the first optimizer's step, but some have changed since; "
-                              "compute and clip them before it, or use a method that only averages models")
+        if not self.finished and self._averaged.pop(optimizer, None) != _gradient_versions(
+            optimizer
+        ):
+            raise ConfigError(
+                "the method averages all gradients in the first optimizer's step, but some have "
+                "changed since; compute and clip them before it, or use a method that only "
+                "averages models"
+            )
 
     def _mean_loss(self, losses: list[SupportsFloat]) -> float:
         """Return NaN if the method needs no loss, and infinity if it is not finite."""
         if not (self._needs_loss or losses):
             return math.nan
-        total, count = self._ranks.sum(torch.tensor([sum(map(float, losses)), len(losses)], dtype=torch.float64, device="cpu"))
+        total, count = self._ranks.sum(
+            torch.tensor([sum(map(float, losses)), len(losses)], dtype=torch.float64, device="cpu")
+        )
         if not count:
-            raise ConfigError("the method adapts to the loss; call site.report_loss(loss) before optimizer.step()")
+            raise ConfigError(
+                "the method adapts to the loss; call site.report_loss(loss) before optimizer.step()"
+            )
         return float(total / count) if total.isfinite() else math.inf
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -457,7 +644,8 @@ class Site:
         with self._communicating():
             self._data.check_use()
         self._count_step()
-        self._schedulers.move_to(self.step - 1, self._driver.progress.skipped)  # the script steps them next
+        # The script steps them next.
+        self._schedulers.move_to(self.step - 1, self._driver.progress.skipped)
 
     def _count_step(self) -> None:
         with self._communicating():
@@ -469,8 +657,10 @@ class Site:
         self._driver.load_final_model()
         self._late_steps += 1
         if self._ranks.rank == 0 and str(self._late_steps).rstrip("0") == "1":  # 1, 10, 100, ...
-            warn(f"the job has finished, so further optimizer steps are undone ({self._late_steps} so far); stop training once "
-                 "site.finished is true")
+            warn(
+                f"the job has finished, so further optimizer steps are undone ({self._late_steps} "
+                "so far); stop training once site.finished is true"
+            )
 
     def _finish_if_due(self) -> None:
         ended_by = self._driver.progress.ended_by
@@ -480,7 +670,9 @@ class Site:
             self._driver.finish()
 
     def _catch_up(self) -> None:
-        """Continue from the job's step, which the site has learned when it began to divide the batch."""
+        """Continue from the job's step, which the site has learned when it began to divide the
+        batch.
+        """
         with self._communicating():
             self._finish_if_due()
         self._schedulers.move_to(self.step, self._driver.progress.skipped)
@@ -488,22 +680,33 @@ class Site:
 
     def _at_exit(self) -> None:
         if self._ranks.rank == 0 and not self.finished:
-            warn("this site is leaving its job without having called end(), so its model is not the final one")
+            warn(
+                "this site is leaving its job without having called end(), so its model is not "
+                "the final one"
+            )
         self.close()
 
 
 class _Fingerprint:
-    """Records checksums of the first training batches, so that sites can notice if theirs are the same.
+    """Records checksums of the first training batches, so that sites can notice if theirs are the
+    same.
 
-    As a forward hook, it only keeps the inputs, and it does nothing in compiled code, so that it cannot break a forward pass.
+    As a forward hook, it only keeps the inputs, and it does nothing in compiled code, so that it
+    cannot break a forward pass.
     """
 
     def __init__(self, checksums: list[int] | None) -> None:
         self._checksums = checksums  # None if there is nothing more to record
         self._inputs: object = None
 
-    def __call__(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        if not torch.compiler.is_compiling() and self._checksums is not None and torch.is_grad_enabled():
+    def __call__(
+        self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
+        if (
+            not torch.compiler.is_compiling()
+            and self._checksums is not None
+            and torch.is_grad_enabled()
+        ):
             self._inputs = args, kwargs
 
     def record(self) -> None:
@@ -511,8 +714,11 @@ class _Fingerprint:
         if self._checksums is None:
             return
         inputs, self._inputs = self._inputs, None
-        with contextlib.suppress(Exception):  # only dense tensors can be read as bytes, and subclasses raise all kinds of errors
-            if sums := [checksum(value) for value in tree_leaves(inputs) if isinstance(value, torch.Tensor)]:
+        # Only dense tensors can be read as bytes, and subclasses raise all kinds of errors.
+        with contextlib.suppress(Exception):
+            if sums := [
+                checksum(value) for value in tree_leaves(inputs) if isinstance(value, torch.Tensor)
+            ]:
                 self._checksums.append(zlib.crc32(repr(sums).encode()))
         if len(self._checksums) == _FINGERPRINTED_BATCHES:
             self._checksums = None
@@ -524,13 +730,22 @@ def _after_step_of_closed_site(reference: weakref.ref[Site], *_: object) -> None
     if site is not None and not site._trains_alone:
         site._trains_alone = True
         if site._ranks.rank == 0:
-            warn("this site is no longer part of its job, so further optimizer steps change only its own model")
+            warn(
+                "this site is no longer part of its job, so further optimizer steps change only "
+                "its own model"
+            )
 
 
 def _gradient_versions(optimizer: Optimizer) -> object:
-    """Return a value that changes with the gradients. Tensors are marked, because a new one may get the id of a freed one."""
-    return [(vars(p.grad).setdefault("_mark", object()), p.grad._version)
-            for p in optimized_parameters(optimizer) if p.grad is not None]
+    """Return a value that changes with the gradients.
+
+    Tensors are marked, because a new one may get the id of a freed one.
+    """
+    return [
+        (vars(p.grad).setdefault("_mark", object()), p.grad._version)
+        for p in optimized_parameters(optimizer)
+        if p.grad is not None
+    ]
 
 
 def _as_list(value: object) -> list[Any]:
@@ -541,10 +756,15 @@ def _as_list(value: object) -> list[Any]:
 
 def plain_optimizers(optimizers: object) -> list[Optimizer]:
     """Return one or several optimizers without a framework's wrappers."""
+
     def unwrap(optimizer: Any) -> Any:
         if not hasattr(getattr(optimizer, "optimizer", None), "param_groups"):
             return optimizer
-        return ZeroOptimizer.of(optimizer) if type(optimizer).__module__.startswith("deepspeed.") else unwrap(optimizer.optimizer)
+        return (
+            ZeroOptimizer.of(optimizer)
+            if type(optimizer).__module__.startswith("deepspeed.")
+            else unwrap(optimizer.optimizer)
+        )
 
     return list(map(unwrap, _as_list(optimizers)))
 

@@ -1,4 +1,6 @@
-"""What a site keeps of the job's model, and the form of that state for methods that send dense vectors."""
+"""What a site keeps of the job's model, and the form of that state for methods that send dense
+vectors.
+"""
 
 import abc
 import dataclasses
@@ -26,7 +28,9 @@ class Offer:
 
 
 class State(abc.ABC):
-    """The state on one rank. The training threads of all ranks call `exchange` and `load_shared`; rank 0's session, the rest.
+    """The state on one rank.
+
+    The training threads of all ranks call `exchange` and `load_shared`; rank 0's session, the rest.
 
     It outlives the session, so that the shared model can be saved after a failure.
 
@@ -43,7 +47,11 @@ class State(abc.ABC):
 
     @abc.abstractmethod
     def exchange(self, model: FlatView, offer: Offer) -> None:
-        """Serve an offer. Changes are relative to the stored values, so rounding to 16 bits is never sent as an update."""
+        """Serve an offer.
+
+        Changes are relative to the stored values, so rounding to 16 bits is never sent as an
+        update.
+        """
 
     @abc.abstractmethod
     def load_shared(self, model: FlatView, only_rank_0: bool) -> int:
@@ -67,17 +75,23 @@ class HostState(State):
 
     def __init__(self, model: FlatView, ranks: Ranks, samples: int, has_gradient: bool) -> None:
         super().__init__(ranks, samples)
-        self._copy = torch.empty(len(model.span) if ranks.rank == 0 else 0, dtype=torch.float32, device="cpu")
+        self._copy = torch.empty(
+            len(model.span) if ranks.rank == 0 else 0, dtype=torch.float32, device="cpu"
+        )
         gather(model, self._copy)
         self._base = self._copy.clone()  # the model after the last exchange
         self._shared = self._copy.clone()
         self.gradient = torch.zeros_like(self._copy) if has_gradient else None
 
-    def bind(self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors]) -> None:
+    def bind(
+        self, session: Session, shapes: Mapping[str, torch.Size], statistics: Mapping[Role, Tensors]
+    ) -> None:
         for role, vector in ((Role.PARAMETERS, self._copy), (Role.GRADIENTS, self.gradient)):
             if vector is not None:
                 tensors = vector.split([shape.numel() for shape in shapes.values()])
-                session.bind(role, {name: tensor.view(shapes[name]) for name, tensor in zip(shapes, tensors)})
+                session.bind(
+                    role, {name: tensor.view(shapes[name]) for name, tensor in zip(shapes, tensors)}
+                )
         for role, by_layer in statistics.items():
             session.bind(role, by_layer)
 
@@ -97,7 +111,9 @@ class HostState(State):
     def publish(self, session: Session, samples: int) -> None:
         with self._lock:
             if session.active:
-                session._call(library.tacit_copy_shared_model, self._shared.data_ptr(), len(self._shared))
+                session._call(
+                    library.tacit_copy_shared_model, self._shared.data_ptr(), len(self._shared)
+                )
             else:
                 self._shared = self._copy
             self.samples = samples
@@ -105,7 +121,9 @@ class HostState(State):
     def revert(self) -> None:
         self._copy.copy_(self._shared)
 
-    def _merge(self, model: FlatView, span: range, own: torch.Tensor | None, offer: Offer) -> torch.Tensor:
+    def _merge(
+        self, model: FlatView, span: range, own: torch.Tensor | None, offer: Offer
+    ) -> torch.Tensor:
         """Update a piece of the copy and of the base, and return its new value in the model."""
         copy, base = part(self._copy, model.span, span), part(self._base, model.span, span)
         if own is None:

@@ -1,7 +1,9 @@
-"""The thread that takes part in a job's rounds on behalf of a site, so that the site's training never waits for the network.
+"""The thread that takes part in a job's rounds on behalf of a site, so that the site's training
+never waits for the network.
 
-In each step of its session, the thread *offers* the site's state to the training thread, which may add its own change and take
-the other sites'. If the training thread does not arrive in time, the site sits out the round.
+In each step of its session, the thread *offers* the site's state to the training thread, which may
+add its own change and take the other sites'. If the training thread does not arrive in time, the
+site sits out the round.
 """
 
 import collections
@@ -34,7 +36,8 @@ _GRACE = 2  # a step of the session waits for this many steps of a typical site
 _TIMED_STEPS = 9
 _MAX_LEAD = 16  # in steps, among the sites of one launch
 _LONE_OVERHEAD = 0.05  # the fraction of its time that a site on its own spends on exchanges
-_ALIGNMENT_OVERHEAD = 0.03  # the fraction of its time that a site may wait to stay in phase with the others
+# The fraction of its time that a site may wait to stay in phase with the others.
+_ALIGNMENT_OVERHEAD = 0.03
 _QUIET_JOIN_S = 5  # a resumed first site takes three seconds to start its job
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _MIN_BYTES_PER_S = 10_000  # a transfer at this rate never times out
@@ -64,11 +67,14 @@ class Settings:
     min_sites: int
     timeout_s: float
     shares_launcher: bool  # the sites are one launch, whose scripts take the same steps
-    is_complete: bool  # the model is the final one of a job of at least `target_samples`, so there is nothing to join
+    # The model is the final one of a job of at least `target_samples`, so there is nothing to join.
+    is_complete: bool
 
 
 class _TimeoutClock:
-    """A clock for timeouts that stands still during a transfer, and runs more slowly if that is below the minimum rate."""
+    """A clock for timeouts that stands still during a transfer, and runs more slowly if that is
+    below the minimum rate.
+    """
 
     def __init__(self) -> None:
         self._bytes, self._counted_s, self._stopped_s = 0, time.monotonic(), 0.0
@@ -80,7 +86,9 @@ class _TimeoutClock:
         if is_awaited and total_bytes == self._bytes:
             return
         if is_awaited and total_bytes > self._bytes:
-            self._stopped_s += min(time.monotonic() - self._counted_s, (total_bytes - self._bytes) / _MIN_BYTES_PER_S)
+            self._stopped_s += min(
+                time.monotonic() - self._counted_s, (total_bytes - self._bytes) / _MIN_BYTES_PER_S
+            )
         self._bytes, self._counted_s = total_bytes, time.monotonic()
 
 
@@ -90,7 +98,8 @@ class SiteThread:
     All methods without an underscore are for the training thread.
 
     Args:
-        model: The site's model, of which this thread uses only the state and the copy of the statistics.
+        model: The site's model, of which this thread uses only the state and the copy of the
+            statistics.
         settings: The site's settings.
     """
 
@@ -103,7 +112,8 @@ class SiteThread:
         self.samples = model.state.samples  # of all sites, in the shared model
         self.returned_at = 0  # `samples` when this site last joined, or recovered from a stall
         self.status: dict[str, Any] = {"job_name": settings.backend["job_name"]}  # of the job
-        self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1), "obstacle": ""}  # see tacit_exchange_status
+        # See tacit_exchange_status.
+        self.advice: dict[str, Any] = {"step_s": 0, "share": (0, 1), "obstacle": ""}
         self.fingerprints: list[int] = []  # of the first batches
         self.division: Division | None = None
         self._plan, self._plan_read_s, self._urgent_until_s = dict[str, float](), 0.0, 0.0
@@ -113,17 +123,23 @@ class SiteThread:
         self._is_claimed = self._is_waiting = False  # by the training thread
         self._needs_steps = False  # the offer has no `gives` without them
         self._is_outdated = False  # unsent steps had the learning rate of a much earlier step
-        self._size = self._served_size = settings.min_sites  # of the session, and as of the last offer that was served
+        # Of the session, and as of the last offer that was served.
+        self._size = self._served_size = settings.min_sites
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
-        self._stepped_s = self._active_s = self._started_s = time.monotonic()  # last step of the script and of the session
-        self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)  # in samples per second
+        # Last step of the script and of the session.
+        self._stepped_s = self._active_s = self._started_s = time.monotonic()
+        # In samples per second.
+        self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._steps = self._own_samples = self._empty_rounds = 0
-        self._last_rounds: list[int] | None = None  # of a leaving site: `samples` before each round that left no unsent steps
+        # Of a leaving site: `samples` before each round that left no unsent steps.
+        self._last_rounds: list[int] | None = None
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
-        self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = self._credit_s = 0.0
+        self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = (
+            self._credit_s
+        ) = 0.0
         self._next_progress_s = self._started_s + 1
         self._problem = ""  # why the site is not connected
         self._warned_of: set[str] = set()
@@ -137,11 +153,16 @@ class SiteThread:
             self._step_times.append(seconds)
             self._computed_s += seconds
             self._stepped_s, self.lr = time.monotonic(), lr
-            samples = max(1, round(self._settings.batch_size * (self.division.fraction if self.division else 1)))
+            samples = max(
+                1,
+                round(self._settings.batch_size * (self.division.fraction if self.division else 1)),
+            )
             if seconds > 0:
                 self._speeds.append(samples / seconds)
             self._steps, self._own_samples = self._steps + 1, self._own_samples + samples
-            self.unsent = Steps(self.unsent.count + 1, self.unsent.lr_sum + lr, self.unsent.samples + samples)
+            self.unsent = Steps(
+                self.unsent.count + 1, self.unsent.lr_sum + lr, self.unsent.samples + samples
+            )
             if self._steps == 1:
                 self._first_step = self._stepped_s - seconds, self.samples
                 self._changed.notify_all()
@@ -149,7 +170,9 @@ class SiteThread:
     def follow_team(self, step: int, lrs: list[float]) -> int:
         """Update the division of the batch, and return the step at which the script continues."""
         assert self.division is not None
-        next_step = self.division.update(self.status, step, self._own_step_s(), self._own_speed(), lrs)
+        next_step = self.division.update(
+            self.status, step, self._own_step_s(), self._own_speed(), lrs
+        )
         self._is_outdated |= self.unsent.count > 0 and step < 0.9 * next_step
         return next_step
 
@@ -161,15 +184,20 @@ class SiteThread:
 
     def stats(self) -> dict[str, float]:
         begin_s, samples = self._first_step
-        speed = (self.samples - samples) / (max(self._active_s, self._stepped_s) - begin_s or math.inf) if self._steps else 0
+        speed = (
+            (self.samples - samples) / (max(self._active_s, self._stepped_s) - begin_s or math.inf)
+            if self._steps
+            else 0
+        )
         stats = job_stats(self.status, self._report(), speed)
         return stats | plan_stats(stats, self._plan, self.division is not None)
 
     def align(self) -> None:
         """Wait briefly for a late round, after a step.
 
-        Sites send at the ends of their steps. If those are out of phase, some site just misses each round, so that rounds take
-        an extra step. Among equally fast sites, one wait prevents that for many steps.
+        Sites send at the ends of their steps. If those are out of phase, some site just misses each
+        round, so that rounds take an extra step. Among equally fast sites, one wait prevents that
+        for many steps.
         """
         step_s, begin = self._own_step_s(), time.monotonic()
         self._credit_s = min(self._credit_s + _ALIGNMENT_OVERHEAD * step_s, 4 * step_s)
@@ -187,10 +215,17 @@ class SiteThread:
         if self._served_size < self._settings.min_sites and not self._is_finishing:
             return "a site is joining, and may bring a more advanced model"
         # A site that has finished waits for as long as the others train.
-        return "a round or a transfer of the model is taking long" if self._is_overdue() and not self._is_finishing else ""
+        return (
+            "a round or a transfer of the model is taking long"
+            if self._is_overdue() and not self._is_finishing
+            else ""
+        )
 
     def holds_script(self) -> bool:
-        """Return whether the script must wait for the others. Sites with the same steps stay near the same learning rate."""
+        """Return whether the script must wait for the others.
+
+        Sites with the same steps stay near the same learning rate.
+        """
         if self.division is not None:
             return self.division.is_ahead and not self._is_finishing
         if not self._settings.shares_launcher or self._is_finishing:
@@ -199,22 +234,34 @@ class SiteThread:
         return bool((lead - _MAX_LEAD) * self._own_step_s() > 3 * POLL_S)  # the age of a report
 
     def deliver(self) -> bool:
-        """Ask for the last rounds of a site that is leaving. Return whether the job's model has its steps."""
+        """Ask for the last rounds of a site that is leaving.
+
+        Return whether the job's model has its steps.
+        """
         self._last_rounds = [] if self._last_rounds is None else self._last_rounds
         self.hurry()
-        return self._has_delivered(sum(min(self._reported("job_samples")) > samples for samples in self._last_rounds))
+        return self._has_delivered(
+            sum(min(self._reported("job_samples")) > samples for samples in self._last_rounds)
+        )
 
     def _has_delivered(self, confirmed_rounds: int) -> bool:
-        is_drained = not self.unsent.count and self._empty_rounds >= 2  # a pipelined round ends two rounds later
+        # A pipelined round ends two rounds later.
+        is_drained = not self.unsent.count and self._empty_rounds >= 2
         return is_drained or (confirmed_rounds >= 1 and not isinstance(self._state, ShardedState))
 
     def claim(self, wait_s: float = 0, is_held: bool = False) -> Offer | None:
-        """Return the current offer, if any. The state then belongs to the caller until `release`."""
+        """Return the current offer, if any.
+
+        The state then belongs to the caller until `release`.
+        """
         with self._changed:
             self._is_waiting = wait_s > 0
             if self._is_waiting:
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._offer or self._error or (is_held and not self.holds_script()), wait_s)
+                self._changed.wait_for(
+                    lambda: self._offer or self._error or (is_held and not self.holds_script()),
+                    wait_s,
+                )
             self._is_waiting, self._is_claimed = False, self._offer is not None
             if self._error is not None:
                 raise self._error
@@ -223,7 +270,10 @@ class SiteThread:
             if self._offer is not None and self._needs_steps and not self.unsent.count:
                 self._offer = dataclasses.replace(self._offer, gives=False)
             if self._offer is not None and self._is_outdated:
-                self._offer, self._is_outdated = dataclasses.replace(self._offer, gives=False, discards=True), False
+                self._offer, self._is_outdated = (
+                    dataclasses.replace(self._offer, gives=False, discards=True),
+                    False,
+                )
             return self._offer
 
     def release(self, overhead_s: float) -> None:
@@ -239,15 +289,27 @@ class SiteThread:
             self._changed.notify_all()
 
     def hurry(self) -> None:
-        """End the pause between the rounds of a site on its own, and let `await_step` wait for the current step."""
+        """End the pause between the rounds of a site on its own, and let `await_step` wait for the
+        current step.
+        """
         with self._changed:
             self._wants_next_step = True
             self._changed.notify_all()
 
     def await_step(self, wait_s: float, serves_offers: bool) -> bool:
-        """Return whether the shared model is as recent as it will get. Otherwise serve any offer and ask again."""
+        """Return whether the shared model is as recent as it will get.
+
+        Otherwise serve any offer and ask again.
+        """
+
         def is_ready() -> bool:
-            return bool(not self._wants_next_step or self._is_finishing or self._has_ended or self._error or self.obstacle())
+            return bool(
+                not self._wants_next_step
+                or self._is_finishing
+                or self._has_ended
+                or self._error
+                or self.obstacle()
+            )
 
         with self._changed:
             self._changed.wait_for(lambda: is_ready() or (serves_offers and self._offer), wait_s)
@@ -275,8 +337,10 @@ class SiteThread:
         own = next(site for site in self.status["sites"] if site["rank"] == self.status["rank"])
         others = [name for name in self.site_names() if name != own["name"]]
         action = f"has joined {', '.join(others)} in" if others else "has started"
-        return (f"site {own['name']} {action} job {self.status['job_name']} at sample {self.samples}, and listens on "
-                f"{self.status['listener']}")
+        return (
+            f"site {own['name']} {action} job {self.status['job_name']} at sample {self.samples}, "
+            f"and listens on {self.status['listener']}"
+        )
 
     def _members(self) -> list[dict[str, Any]]:
         return [site for site in self.status.get("sites", ()) if site["is_member"]]
@@ -299,7 +363,10 @@ class SiteThread:
     def _run_session(self) -> bool:
         """Join the job and take part in it. Return False if the site has been dropped."""
         if not self._connect():
-            warn("this site lost its connection while the job was ending, so its model may be older than the other sites'")
+            warn(
+                "this site lost its connection while the job was ending, so its model may be "
+                "older than the other sites'"
+            )
             self._state.revert()
             self.samples = self._state.samples
             return True
@@ -325,20 +392,32 @@ class SiteThread:
             arguments.update(rank=self.status["rank"], job_name=self.status["job_name"])
         begin, quiet_until_s, reported = self.clock.now(), time.monotonic() + _QUIET_JOIN_S, set()
         while True:
-            if address or is_rejoining:  # a failed attempt may have learned the addresses of further sites
+            # A failed attempt may have learned the addresses of further sites.
+            if address or is_rejoining:
                 arguments["join"] = ",".join(filter(None, [address, self.advice.get("join")]))
             try:
-                self._start_session("site(" + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items()) + ")")
+                self._start_session(
+                    "site("
+                    + ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items())
+                    + ")"
+                )
                 return True
             except (PeerLostError, TimeoutError) as error:
                 self._close_session()
                 waited_s, self._problem = self.clock.now() - begin, str(error)
-                if (self._is_finishing or self._has_ended) and waited_s > min(_FINAL_REJOIN_S, self._settings.timeout_s):
+                if (self._is_finishing or self._has_ended) and waited_s > min(
+                    _FINAL_REJOIN_S, self._settings.timeout_s
+                ):
                     return False
                 if self._is_closing or waited_s > self._settings.timeout_s:
-                    raise TimeoutError(f"could not join the job within {waited_s:.0f} s: {error}. Check that another site is "
-                                       "running, and test the connection with `tacit doctor --sites N`") from None
-                if self._problem not in reported and (isinstance(error, PeerLostError) or time.monotonic() > quiet_until_s):
+                    raise TimeoutError(
+                        f"could not join the job within {waited_s:.0f} s: {error}. Check that "
+                        "another site is running, and test the connection with `tacit doctor "
+                        "--sites N`"
+                    ) from None
+                if self._problem not in reported and (
+                    isinstance(error, PeerLostError) or time.monotonic() > quiet_until_s
+                ):
                     reported.add(self._problem)
                     warn(f"trying to join the job: {error}")
                 time.sleep(POLL_S)
@@ -373,8 +452,11 @@ class SiteThread:
         for site in self.status["sites"]:
             samples = site.get("report", {}).get("job_samples", 0)
             if not site["is_member"] and samples > self.samples:
-                warn(f"site {site['name']} was at sample {samples}, but left before it had sent its model, so the job continues "
-                     f"from sample {self.samples}; restart that site from its checkpoint to recover its work")
+                warn(
+                    f"site {site['name']} was at sample {samples}, but left before it had sent "
+                    f"its model, so the job continues from sample {self.samples}; restart that "
+                    "site from its checkpoint to recover its work"
+                )
 
     def _close_session(self) -> None:
         if self._session is not None:
@@ -382,7 +464,8 @@ class SiteThread:
         self._session = None
 
     def _step(self) -> None:
-        # Rounds that were planned for a guessed step time could span many steps, which does lasting harm in a warm-up.
+        # Rounds that were planned for a guessed step time could span many steps, which does lasting
+        # harm in a warm-up.
         self._exchange_status(force=self._steps < _TIMED_STEPS)
         if not (self.advice["step_s"] or self.advice.get("is_ending")):
             self._idle(lambda: self._step_times or self._wants_next_step)
@@ -410,7 +493,9 @@ class SiteThread:
     def _pause_alone(self) -> None:
         """Space out the rounds of a site on its own, while it serves joining sites."""
         until_s = time.monotonic() + self._exchange_s / _LONE_OVERHEAD
-        while (left_s := until_s - time.monotonic()) > 0 and not self._sleep(min(left_s, _SERVE_S), lambda: self._wants_next_step):
+        while (left_s := until_s - time.monotonic()) > 0 and not self._sleep(
+            min(left_s, _SERVE_S), lambda: self._wants_next_step
+        ):
             self._active_session._call(library.tacit_poll)
             self._observe()
 
@@ -425,10 +510,14 @@ class SiteThread:
         self._after_step(generation, has_stepped=False)
 
     def _run_pass(self, source: Pass) -> None:
-        """Run a pass of the session: on the training threads if it sends and they arrive with work, and otherwise here."""
+        """Run a pass of the session: on the training threads if it sends and they arrive with work,
+        and otherwise here.
+        """
         assert isinstance(self._state, ShardedState)
         self._state.next_send = source
-        if source.kind == PassKind.SEND and (not self._is_finishing or self.unsent.count or source.has_unsent_work):
+        if source.kind == PassKind.SEND and (
+            not self._is_finishing or self.unsent.count or source.has_unsent_work
+        ):
             self._needs_steps = not source.has_unsent_work
             source.work = self._work(self._offer_state(Offer(gives=True), self._patience_s()))
             if source.work.steps:  # otherwise a round would seem to be free
@@ -445,15 +534,25 @@ class SiteThread:
         session = self._active_session
         flags, has_changed = session.step_flags, session.generation != generation
         is_rejected, is_replaced = StepFlag.RESTORED in flags, StepFlag.MODEL_REPLACED in flags
-        self._defer(Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected))
+        self._defer(
+            Offer(takes=has_changed, discards=is_rejected or is_replaced, resets=is_rejected)
+        )
         self._size = session.size
-        if self._last_rounds is not None and has_stepped and StepFlag.NEW_SHARED_MODEL in flags and not self.unsent.count:
+        if (
+            self._last_rounds is not None
+            and has_stepped
+            and StepFlag.NEW_SHARED_MODEL in flags
+            and not self.unsent.count
+        ):
             self._last_rounds.append(self.samples)
         self._observe(force=has_changed)
         if is_replaced:
             self._first_step = time.monotonic(), self.samples
             tell = warn if self._steps else inform  # before the first step, no work is lost
-            tell(f"a joining site has a more advanced model, so the job continues from that, at sample {self.samples}")
+            tell(
+                "a joining site has a more advanced model, so the job continues from that, at "
+                f"sample {self.samples}"
+            )
         if (has_changed or has_stepped) and StepFlag.NEW_SHARED_MODEL in flags:
             self._state.publish(session, self.samples)
         with self._changed:
@@ -476,7 +575,10 @@ class SiteThread:
 
     def _end(self) -> None:
         if not self._is_finishing:
-            warn("this site has stalled and all others have finished, so the job ends without its latest steps")
+            warn(
+                "this site has stalled and all others have finished, so the job ends without its "
+                "latest steps"
+            )
         elif isinstance(self._state, ShardedState):  # the next pass takes the last steps
             self._make_offer(Offer(takes=True))
         else:
@@ -495,7 +597,11 @@ class SiteThread:
         return bool(time.monotonic() > self._active_s + self._settings.backend["timeout_s"])
 
     def _is_out_of_sync(self) -> bool:
-        period_s = self._plan.get("period", 1) * self._typical_step_s() if isinstance(self._state, ShardedState) else math.inf
+        period_s = (
+            self._plan.get("period", 1) * self._typical_step_s()
+            if isinstance(self._state, ShardedState)
+            else math.inf
+        )
         return len(self._members()) > 1 and time.monotonic() > self._active_s + 3 * max(period_s, 1)
 
     def _is_stalled(self) -> bool:
@@ -508,7 +614,10 @@ class SiteThread:
         self._pending = Offer(*map(any, zip(vars(self._pending).values(), vars(offer).values())))
 
     def _make_offer(self, offer: Offer, wait_s: float | None = None) -> Steps:
-        """Wait until the training thread has served an offer, or for `wait_s`. Return the steps that it has given."""
+        """Wait until the training thread has served an offer, or for `wait_s`.
+
+        Return the steps that it has given.
+        """
         steps = self._offer_state(offer, wait_s)
         self._check_open()
         return steps
@@ -518,7 +627,11 @@ class SiteThread:
             raise Error("the site has been closed")
 
     def _offer_state(self, offer: Offer, wait_s: float | None) -> Steps:
-        self._defer(dataclasses.replace(offer, gives=False, discards=offer.discards or self._state.must_discard))
+        self._defer(
+            dataclasses.replace(
+                offer, gives=False, discards=offer.discards or self._state.must_discard
+            )
+        )
         self._offered_s = time.monotonic()
 
         def is_over() -> bool:
@@ -526,11 +639,16 @@ class SiteThread:
             return self._offer is None or self._is_closing or (is_late and not self._is_claimed)
 
         with self._changed:
-            self._offer = dataclasses.replace(self._pending, gives=offer.gives and not self._pending.discards)
+            self._offer = dataclasses.replace(
+                self._pending, gives=offer.gives and not self._pending.discards
+            )
             self._changed.notify_all()
             while not is_over():
-                self._changed.wait(self._poll_s if wait_s is None or self._is_claimed
-                                   else min(self._poll_s, self._offered_s + wait_s - time.monotonic()))
+                self._changed.wait(
+                    self._poll_s
+                    if wait_s is None or self._is_claimed
+                    else min(self._poll_s, self._offered_s + wait_s - time.monotonic())
+                )
                 self._observe()
             was_served, self._offer = self._offer is None, None
             if not was_served:
@@ -540,12 +658,29 @@ class SiteThread:
 
     def _sleep(self, seconds: float | None, is_over: Callable[[], object]) -> bool:
         with self._changed:
-            return bool(self._changed.wait_for(lambda: is_over() or self._is_finishing or self._is_closing, seconds))
+            return bool(
+                self._changed.wait_for(
+                    lambda: is_over() or self._is_finishing or self._is_closing, seconds
+                )
+            )
 
     def _work(self, steps: Steps) -> _native.Work:
-        overhead_s, self._overhead_s = (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
-        job_batch_size = self._settings.launch_batch_size if self.division or self._settings.shares_launcher else 0
-        return _native.Work(steps.count, steps.samples, steps.lr_sum, self._typical_step_s(), overhead_s, job_batch_size)
+        overhead_s, self._overhead_s = (
+            (self._overhead_s, 0.0) if steps.count else (0.0, self._overhead_s)
+        )
+        job_batch_size = (
+            self._settings.launch_batch_size
+            if self.division or self._settings.shares_launcher
+            else 0
+        )
+        return _native.Work(
+            steps.count,
+            steps.samples,
+            steps.lr_sum,
+            self._typical_step_s(),
+            overhead_s,
+            job_batch_size,
+        )
 
     def _report_work(self, steps: Steps) -> None:
         if MethodFlag.LOCKSTEP not in self._settings.method:
@@ -558,7 +693,9 @@ class SiteThread:
         return statistics.median(self._speeds) if self._speeds else 0.0
 
     def _typical_step_s(self) -> float:
-        return float(min(self.advice["step_s"] or 1, self._settings.backend["timeout_s"] / (2 * _GRACE)))
+        return float(
+            min(self.advice["step_s"] or 1, self._settings.backend["timeout_s"] / (2 * _GRACE))
+        )
 
     @property
     def _active_session(self) -> Session:
@@ -582,20 +719,40 @@ class SiteThread:
             self._exchange_status(force)
 
     def _report(self) -> dict[str, Any]:
-        states = {"finished": self._is_finishing or self._has_ended, "waiting": self.obstacle(), "stalled": self._is_stalled(),
-                  "out of sync": self._is_out_of_sync(), "training": True}
-        report = {"state": next(name for name, holds in states.items() if holds), "steps": self._steps,
-                  "samples": self._own_samples, "step_s": round(self._own_step_s(), 9), "job_samples": self.samples,
-                  "samples_per_s": float(f"{self._own_speed():.3g}"), "waited_s": round(self.waited_s, 1),
-                  "elapsed_s": round(self._polled_s - self._started_s, 1), "batches": self.fingerprints,
-                  "buffers": self._settings.buffer_checksum, "target_samples": self._settings.target_samples,
-                  "min_sites": self._settings.min_sites, "computed_s": round(self._computed_s, 3),
-                  "revision": int(self._is_finishing)}
+        states = {
+            "finished": self._is_finishing or self._has_ended,
+            "waiting": self.obstacle(),
+            "stalled": self._is_stalled(),
+            "out of sync": self._is_out_of_sync(),
+            "training": True,
+        }
+        report = {
+            "state": next(name for name, holds in states.items() if holds),
+            "steps": self._steps,
+            "samples": self._own_samples,
+            "step_s": round(self._own_step_s(), 9),
+            "job_samples": self.samples,
+            "samples_per_s": float(f"{self._own_speed():.3g}"),
+            "waited_s": round(self.waited_s, 1),
+            "elapsed_s": round(self._polled_s - self._started_s, 1),
+            "batches": self.fingerprints,
+            "buffers": self._settings.buffer_checksum,
+            "target_samples": self._settings.target_samples,
+            "min_sites": self._settings.min_sites,
+            "computed_s": round(self._computed_s, 3),
+            "revision": int(self._is_finishing),
+        }
         if self.division is not None:
-            report |= {"revision": self.division.revision + self._is_finishing, "division": self.division.report}
+            report |= {
+                "revision": self.division.revision + self._is_finishing,
+                "division": self.division.report,
+            }
         if self._last_rounds is not None:  # the other sites end their period early
             is_sent = self._last_rounds and not isinstance(self._state, ShardedState)
-            report |= {"awaits_round_at": -1 if is_sent else self.samples, "revision": -1 - self.samples}
+            report |= {
+                "awaits_round_at": -1 if is_sent else self.samples,
+                "revision": -1 - self.samples,
+            }
         return report
 
     def _exchange_status(self, force: bool = False) -> None:
@@ -605,19 +762,26 @@ class SiteThread:
         self._polled_s = now
         report = json.dumps(self._report()).encode()
         text = ctypes.c_char_p()
-        if library.tacit_exchange_status(self._active_session._handle, report, ctypes.byref(text)) < 0:
+        if (
+            library.tacit_exchange_status(self._active_session._handle, report, ctypes.byref(text))
+            < 0
+        ):
             return
         status = json.loads(text.value or b"{}")
         if status.get("is_running"):
             self.status, self.advice = status, status["advice"]
-            self.clock.count(sum(site.get("received_bytes", 0) for site in self._members()),
-                             is_awaited=bool(self._problem) or self._is_overdue())
+            self.clock.count(
+                sum(site.get("received_bytes", 0) for site in self._members()),
+                is_awaited=bool(self._problem) or self._is_overdue(),
+            )
             for topic, text in self.advice["warnings"].items():
                 if topic not in self._warned_of:
                     self._warned_of.add(topic)
                     warn(text)
         elif status and self._problem:
-            self._show_download(status["advice"]["downloaded_bytes"], status["advice"]["missing_bytes"])
+            self._show_download(
+                status["advice"]["downloaded_bytes"], status["advice"]["missing_bytes"]
+            )
 
     def _show_download(self, received: int, missing: int) -> None:
         self.clock.count(received, is_awaited=True)

@@ -32,13 +32,21 @@ _ordinals = itertools.count()
 
 
 class ThreadedDriver(Driver):
-    """Serves the offers of rank 0's `SiteThread`, so that rounds and joins continue while the script is busy."""
+    """Serves the offers of rank 0's `SiteThread`, so that rounds and joins continue while the
+    script is busy.
+    """
 
     def __init__(self, script: Script) -> None:
         self._script, self._replica, options = script, script.replica, script.options
         if options.output_dir or options.log_every:
-            raise ConfigError('output_dir and log_every need a backend, such as backend="tcp"; see also `tacit status`')
-        self._world, self._ranks, self._shares_launcher = script.launch.world, script.launch.ranks, script.launch.count > 1
+            raise ConfigError(
+                'output_dir and log_every need a backend, such as backend="tcp"; see also `tacit status`'
+            )
+        self._world, self._ranks, self._shares_launcher = (
+            script.launch.world,
+            script.launch.ranks,
+            script.launch.count > 1,
+        )
         self.batch_size = script.batch_size * self._world.size
         self._job, samples = self._identify_job(options.job_name, options.join, script.state)
         self._method = method_flags(script.method)
@@ -46,22 +54,33 @@ class ThreadedDriver(Driver):
             self._method &= ~MethodFlag.GRADIENTS
         self.in_lockstep = options.lockstep or MethodFlag.LOCKSTEP in self._method
         self.reads_gradients = MethodFlag.GRADIENTS in self._method
-        self._model = SiteModel(self._replica, self._ranks, self._method, samples, options.state_location)
+        self._model = SiteModel(
+            self._replica, self._ranks, self._method, samples, options.state_location
+        )
         samples, self._job["job_name"] = max(self._world.gather((samples, self._job["job_name"])))
         self.progress = Progress(samples)
-        # The script's own counter, which also includes the steps that had not reached the saved model.
-        self._resumed_samples = script.state.get("script_samples", samples) if self._job.get("may_start", True) else 0
+        # The script's own counter, which also includes the steps that had not reached the saved
+        # model.
+        self._resumed_samples = (
+            script.state.get("script_samples", samples) if self._job.get("may_start", True) else 0
+        )
         self._loss, self._step_s = math.nan, 0.0
-        self._step_watch, self._give_watch, self._take_watch = (Stopwatch(self._model.device) for _ in range(3))
+        self._step_watch, self._give_watch, self._take_watch = (
+            Stopwatch(self._model.device) for _ in range(3)
+        )
         self._has_joined = self._has_stepped = self._is_held = self._is_open = False
         self._thread: SiteThread | None = None
 
     def start(self) -> None:
         settings = self._thread_settings()
         if self._ranks.rank == 0:
-            self._thread = (LockstepThread if self.in_lockstep else SiteThread)(self._model, settings)
+            self._thread = (LockstepThread if self.in_lockstep else SiteThread)(
+                self._model, settings
+            )
             self.fingerprints = self._thread.fingerprints
-        self._serve_offers(until=lambda offer: offer.discards and not self._awaits_later_checkpoint())
+        self._serve_offers(
+            until=lambda offer: offer.discards and not self._awaits_later_checkpoint()
+        )
         self._world.barrier()  # all sites of the launch have joined
         self._is_open = True
         if not self._shares_launcher:
@@ -75,20 +94,37 @@ class ThreadedDriver(Driver):
             return
         if thread is not None:
             length = f"{steps:,} steps of {self.batch_size} samples, {steps * self.batch_size:,} in total"
-            inform(f"the job keeps the script's {length if steps else f'batch of {self.batch_size} samples'}")
-            thread.division = Division(batch, Work(steps, self.batch_size, batch.groups), self._resumed_samples // self.batch_size,
-                                       self._script.options.stall_timeout_s)
+            inform(
+                "the job keeps the script's "
+                f"{length if steps else f'batch of {self.batch_size} samples'}"
+            )
+            thread.division = Division(
+                batch,
+                Work(steps, self.batch_size, batch.groups),
+                self._resumed_samples // self.batch_size,
+                self._script.options.stall_timeout_s,
+            )
         self._await_reports(Division.meet)
         if thread is not None and len(thread.site_names()) == 1:  # its source may have left
             is_own_model = thread.samples == self._script.state["samples"]
-            self.progress = self.progress._replace(samples=self._resumed_samples if is_own_model else thread.samples)
+            self.progress = self.progress._replace(
+                samples=self._resumed_samples if is_own_model else thread.samples
+            )
         self._serve_offers(begins_step=True)
         self._step_watch.start()
 
     def gather(self, topic: str, value: Any) -> list[Any]:
-        division = self._thread.division if self._thread and self._is_open and not self.is_finished else None
+        division = (
+            self._thread.division
+            if self._thread and self._is_open and not self.is_finished
+            else None
+        )
         label, value = self._ranks.broadcast((division and division.publish(topic, value), value))
-        return list(self._await_reports(lambda team, status: team.collect(status, label))) if label else [value]
+        return (
+            list(self._await_reports(lambda team, status: team.collect(status, label)))
+            if label
+            else [value]
+        )
 
     def stats(self) -> dict[str, float]:
         return self._thread.stats() if self._thread else {}
@@ -97,7 +133,8 @@ class ThreadedDriver(Driver):
         self._loss = loss
         if not self.reads_gradients:
             return
-        self._step_s = self._step_watch.stop()  # the rest of the step includes waiting for the other sites
+        # The rest of the step includes waiting for the other sites.
+        self._step_s = self._step_watch.stop()
         self._model.give_gradients()
         self._arrive(has_updated=False)
         self._serve_offers()
@@ -108,7 +145,9 @@ class ThreadedDriver(Driver):
 
     def end_step(self) -> None:
         if self._thread is not None:
-            self._thread.count_step(self._step_s if self.reads_gradients else self._step_watch.stop(), self._replica.lr)
+            self._thread.count_step(
+                self._step_s if self.reads_gradients else self._step_watch.stop(), self._replica.lr
+            )
             if not self.in_lockstep:
                 self._thread.align()
         if not self._has_stepped:
@@ -120,7 +159,8 @@ class ThreadedDriver(Driver):
         self._step_watch.start()
 
     def load_shared_model(self, only_rank_0: bool) -> int:
-        if self._is_open if only_rank_0 else self._ranks.broadcast(self._is_open):  # a rank may close alone
+        # A rank may close alone.
+        if self._is_open if only_rank_0 else self._ranks.broadcast(self._is_open):
             self._await_round(only_rank_0)
         self._set_evaluating(True)
         self._own_model, samples = self._model.load_shared(only_rank_0, self.is_finished)
@@ -140,9 +180,15 @@ class ThreadedDriver(Driver):
         if self._thread is not None:
             self._thread.finish()
         self._serve_offers(until=lambda offer: offer.is_final)
-        if is_complete and self._thread is not None and (steps := self._thread.samples // self.batch_size) < 0.95 * planned:
-            warn(f"the final model contains only {steps} of {planned} steps, because updates were lost or discarded; "
-                 "resume it to complete the training")
+        if (
+            is_complete
+            and self._thread is not None
+            and (steps := self._thread.samples // self.batch_size) < 0.95 * planned
+        ):
+            warn(
+                f"the final model contains only {steps} of {planned} steps, because updates were "
+                "lost or discarded; resume it to complete the training"
+            )
         if self._world.rank == 0 and self._has_stepped and len(self.progress.sites) > 1:
             for line in summarize(self.stats()):
                 inform(line)
@@ -163,35 +209,69 @@ class ThreadedDriver(Driver):
     def _awaits_later_checkpoint(self) -> bool:
         """Return whether another site of this launch has yet to bring a more advanced model."""
         return self._shares_launcher and self._ranks.on_rank_0(
-            lambda: cast(SiteThread, self._thread).samples < self.progress.samples)
+            lambda: cast(SiteThread, self._thread).samples < self.progress.samples
+        )
 
     def _thread_settings(self) -> Settings:
         script, options, steps = self._script, self._script.options, self._script.steps
         backend: dict[str, Any] = {
-            "name": options.name, "streams": options.streams, "port": int(options.port or 0), "advertise": options.advertise,
-            "heartbeat_timeout_s": options.heartbeat_timeout_s, "timeout_s": options.stall_timeout_s, **self._job}
+            "name": options.name,
+            "streams": options.streams,
+            "port": int(options.port or 0),
+            "advertise": options.advertise,
+            "heartbeat_timeout_s": options.heartbeat_timeout_s,
+            "timeout_s": options.stall_timeout_s,
+            **self._job,
+        }
         if self._shares_launcher:
             backend |= script.launch.connect(backend["port"])
-            if self.in_lockstep:  # the scripts wait for each other in their own collectives too, so none can be dropped
+            # The scripts wait for each other in their own collectives too, so none can be dropped.
+            if self.in_lockstep:
                 backend["timeout_s"] = options.timeout_s
-        own_steps = steps if self._shares_launcher or not steps else max(1, steps // options.min_sites)
-        required = {"the checksum of the frozen parameters": self._replica.frozen_checksum(), "lockstep": self.in_lockstep,
-                    "the sites per launch": script.launch.count}
+        own_steps = (
+            steps if self._shares_launcher or not steps else max(1, steps // options.min_sites)
+        )
+        required = {
+            "the checksum of the frozen parameters": self._replica.frozen_checksum(),
+            "lockstep": self.in_lockstep,
+            "the sites per launch": script.launch.count,
+        }
         target = (steps or 0) * self.batch_size
-        return Settings(backend, lambda spec: script.make_session(backend=spec, steps=own_steps), self._method, required,
-                        self._replica.buffer_checksum(), script.batch_size * self._ranks.size, self.batch_size, target,
-                        options.min_sites, options.timeout_s, self._shares_launcher,
-                        is_complete=all(self._world.gather(script.state.get("is_final"))) and 0 < target <= self._resumed_samples)
+        return Settings(
+            backend,
+            lambda spec: script.make_session(backend=spec, steps=own_steps),
+            self._method,
+            required,
+            self._replica.buffer_checksum(),
+            script.batch_size * self._ranks.size,
+            self.batch_size,
+            target,
+            options.min_sites,
+            options.timeout_s,
+            self._shares_launcher,
+            is_complete=all(self._world.gather(script.state.get("is_final")))
+            and 0 < target <= self._resumed_samples,
+        )
 
-    def _identify_job(self, name: str, join: str, state: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
-        """Return the backend's arguments that select the job, and the samples that the model has been trained on in that job."""
+    def _identify_job(
+        self, name: str, join: str, state: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], int]:
+        """Return the backend's arguments that select the job, and the samples that the model has
+        been trained on in that job.
+        """
         saved_name, samples = state.get("job_name", ""), int(state["samples"])
-        arguments = {"job_name": name or saved_name, "join": join,
-                     "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(_ordinals)}"}
+        arguments = {
+            "job_name": name or saved_name,
+            "join": join,
+            "experiment": f"{zlib.crc32(repr(sys.argv).encode())}.{next(_ordinals)}",
+        }
         if name and saved_name not in ("", name):
-            problem = (f"belongs to job {saved_name}, so this site waits for a running site of job {name}, and its weights are "
-                       f"replaced. To continue from the checkpoint instead, restart with TACIT_JOB_NAME={saved_name}; to start a "
-                       "new job from its weights, load only those")
+            problem = (
+                f"belongs to job {saved_name}, so this site waits for a running site of job "
+                f"{name}, and its weights are replaced. To continue from the checkpoint instead, "
+                f"restart with TACIT_JOB_NAME={saved_name}; to start a new job from its weights, "
+                "load only those"
+            )
         elif samples and join and not saved_name:
             problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
         else:
@@ -202,14 +282,20 @@ class ThreadedDriver(Driver):
 
     def _arrive(self, has_updated: bool) -> None:
         if isinstance(self._thread, LockstepThread):
-            self._thread.arrive(Arrival(has_updated, self._loss, self._replica.lr, self.progress.samples))
+            self._thread.arrive(
+                Arrival(has_updated, self._loss, self._replica.lr, self.progress.samples)
+            )
 
     def _set_evaluating(self, is_evaluating: bool) -> None:
         if self._thread and self._thread.division:
             self._thread.division.set_evaluating(is_evaluating)
 
     def _await_reports(self, result_of: Callable[[Division, Mapping[str, Any]], Any]) -> Any:
-        """Return the first true result for the job's status. Serves no offer, so the model may hold any weights."""
+        """Return the first true result for the job's status.
+
+        Serves no offer, so the model may hold any weights.
+        """
+
         def poll() -> Any:
             thread = self._thread
             assert thread is not None and thread.division is not None
@@ -226,6 +312,7 @@ class ThreadedDriver(Driver):
 
     def _await_round(self, only_rank_0: bool) -> None:
         """Let the round in flight reach the shared model, unless the site is paused or has failed."""
+
         def poll() -> bool:
             assert self._thread is not None
             return self._thread.await_step(_WAIT_S, serves_offers=not only_rank_0)
@@ -236,12 +323,21 @@ class ThreadedDriver(Driver):
             if not only_rank_0:
                 self._serve_offers()
 
-    def _serve_offers(self, until: Callable[[Offer], bool] | None = None, begins_step: bool = False) -> None:
-        """Serve the current offer, if any. Continue while training must pause, and until an offer satisfies `until`."""
+    def _serve_offers(
+        self, until: Callable[[Offer], bool] | None = None, begins_step: bool = False
+    ) -> None:
+        """Serve the current offer, if any.
+
+        Continue while training must pause, and until an offer satisfies `until`.
+        """
         reported, wait_s = set[str](), 0.0
         while True:
-            offer, must_wait, progress = self._ranks.on_rank_0(functools.partial(self._decide, wait_s, reported, begins_step))
-            self.progress = progress._replace(share=progress.share._replace(rank=self._world.rank, ranks=self._world.size))
+            offer, must_wait, progress = self._ranks.on_rank_0(
+                functools.partial(self._decide, wait_s, reported, begins_step)
+            )
+            self.progress = progress._replace(
+                share=progress.share._replace(rank=self._world.rank, ranks=self._world.size)
+            )
             if offer is not None:
                 self._serve(offer)
                 until = None if until is None or until(offer) else until
@@ -254,7 +350,9 @@ class ThreadedDriver(Driver):
                 return
             wait_s = _WAIT_S
 
-    def _decide(self, wait_s: float, reported: set[str], begins_step: bool) -> tuple[Offer | None, bool, Progress]:
+    def _decide(
+        self, wait_s: float, reported: set[str], begins_step: bool
+    ) -> tuple[Offer | None, bool, Progress]:
         """On rank 0, return the current offer, whether training must pause, and the progress."""
         thread = self._thread
         assert thread is not None
@@ -266,45 +364,73 @@ class ThreadedDriver(Driver):
         thread.waited_s += time.monotonic() - before if self._is_open else 0
         obstacle = thread.obstacle()
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
-            self._unobstructed_s, self._deadline_s = time.monotonic(), thread.clock.now() + self._script.options.timeout_s
-        if obstacle and time.monotonic() > self._unobstructed_s + 2 and obstacle not in reported and self._has_joined:
+            self._unobstructed_s, self._deadline_s = (
+                time.monotonic(),
+                thread.clock.now() + self._script.options.timeout_s,
+            )
+        if (
+            obstacle
+            and time.monotonic() > self._unobstructed_s + 2
+            and obstacle not in reported
+            and self._has_joined
+        ):
             reported.add(obstacle)
             warn(f"training is paused, because {obstacle}")
         if obstacle and self.progress.sites and thread.clock.now() > self._deadline_s:
-            raise TimeoutError(f"training was paused for {self._script.options.timeout_s:g} s, because {obstacle}")
+            raise TimeoutError(
+                f"training was paused for {self._script.options.timeout_s:g} s, because {obstacle}"
+            )
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             inform(thread.describe_job())
         progress = Progress(samples, thread.status["job_name"], thread.site_names())
         if division := thread.division:
-            progress = progress._replace(portion=division.portion, skipped=division.skipped, ended_by=division.ended_by)
+            progress = progress._replace(
+                portion=division.portion, skipped=division.skipped, ended_by=division.ended_by
+            )
         elif not self._shares_launcher:
-            progress = progress._replace(share=Share(*thread.advice["share"])._replace(start=thread.returned_at))
+            progress = progress._replace(
+                share=Share(*thread.advice["share"])._replace(start=thread.returned_at)
+            )
         leaves_s = self.preemption.deadline_s if self.preemption else 0
         is_leaving = begins_step and leaves_s > 0
         has_delivered = is_leaving and thread.deliver()
-        is_late = 0 < leaves_s < time.monotonic() + (thread.advice["step_s"] if self.in_lockstep else 0)
+        is_late = (
+            0 < leaves_s < time.monotonic() + (thread.advice["step_s"] if self.in_lockstep else 0)
+        )
         if has_delivered or is_late or (is_leaving and obstacle):
-            inform("this site has received SIGTERM, and leaves the job" + ("" if has_delivered else "; its last steps may be lost"))
+            inform(
+                "this site has received SIGTERM, and leaves the job"
+                + ("" if has_delivered else "; its last steps may be lost")
+            )
             progress = progress._replace(must_exit=True)
-        return offer, bool(obstacle) or self._is_held or (is_leaving and not self.in_lockstep), progress
+        return (
+            offer,
+            bool(obstacle) or self._is_held or (is_leaving and not self.in_lockstep),
+            progress,
+        )
 
     def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
-        if thread.division is not None and begins_step:  # the step and the portion must not change within an iteration
+        # The step and the portion must not change within an iteration.
+        if thread.division is not None and begins_step:
             lrs = list(map(largest_lr, self._replica.optimizers))
-            return thread.follow_team(self.progress.samples // self.batch_size, lrs) * self.batch_size
+            return (
+                thread.follow_team(self.progress.samples // self.batch_size, lrs) * self.batch_size
+            )
         if thread.division is not None or self._shares_launcher:
             return self.progress.samples
         if MethodFlag.LOCKSTEP in self._method or (offer is not None and offer.discards):
             return thread.samples
-        return max(self.progress.samples, thread.samples + thread.unsent.samples)  # omits the current round
+        # Omits the current round.
+        return max(self.progress.samples, thread.samples + thread.unsent.samples)
 
     def _serve(self, offer: Offer) -> None:
         exchanges = offer.gives or offer.takes or offer.discards
         watch = self._give_watch if offer.gives else self._take_watch
         if exchanges:
             watch.start()
-        with deferring_signals() if exchanges else contextlib.nullcontext():  # a handler may save the shared model
+        # A handler may save the shared model.
+        with deferring_signals() if exchanges else contextlib.nullcontext():
             if exchanges:
                 self._model.exchange(offer)
             self.is_finished = offer.is_final

@@ -1,7 +1,9 @@
-"""Pretrains BERT-Large with LAMB, for Table 11 of the Gossip-PGA paper (Chen et al. 2021), which
-used 64 GPUs.
+"""Pretrains BERT-Large with LAMB, for Table 11 of the Gossip-PGA paper (Chen et al. 2021).
 
-    torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 bert.py wikipedia.txt books.txt
+The paper used 64 GPUs:
+
+    torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
+        bert.py wikipedia.txt books.txt
 
 DistributedDataParallel connects the ranks of a host, and the method connects the hosts. The number
 of steps follows from the paper's training times. The batch size and learning rate are assumptions,
@@ -106,10 +108,8 @@ def checkpoint_path(arguments, step):
 
 
 def train(model, loader, arguments):
-    parallel, optimizer = (
-        torch.nn.parallel.DistributedDataParallel(model),
-        make_optimizer(model, arguments),
-    )
+    parallel = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = make_optimizer(model, arguments)
     saved = (
         torch.load(checkpoint_path(arguments, arguments.resume), "cpu") if arguments.resume else {}
     )
@@ -154,7 +154,7 @@ def train(model, loader, arguments):
                 )
             total_loss, losses = torch.stack(losses[-arguments.save_every :]).mean(), []
             dist.all_reduce(total_loss)
-            # Returns once all ranks have saved.
+            # This call returns once all ranks have saved.
             mean_loss = total_loss.item() / dist.get_world_size()
             checkpoint_path(arguments, step - 2 * arguments.save_every).unlink(missing_ok=True)
             if dist.get_rank() == 0:
@@ -169,7 +169,7 @@ def main():
     )
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    # To tokenize.
+    # The long timeout leaves time to tokenize.
     dist.init_process_group(
         "nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(hours=6)
     )

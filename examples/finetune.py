@@ -1,5 +1,4 @@
-"""Fine-tunes all weights of a pretrained language model on a text, on hosts with a slow link
-between them.
+"""Fine-tunes all weights of a pretrained language model on a text, on hosts with a slow link.
 
     tacit launch -H host1,host2 -- python3 finetune.py train.txt valid.txt
 
@@ -88,17 +87,13 @@ def load_checkpoint(path, model, optimizer):
 def train(model, dataset, arguments):
     # All hosts have the weights already.
     parallel = torch.nn.parallel.DistributedDataParallel(model.train(), init_sync=False)
-    optimizer, path = (
-        torch.optim.AdamW(model.parameters(), arguments.lr, fused=True),
-        arguments.out / "checkpoint.pt",
-    )
+    optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
+    path = arguments.out / "checkpoint.pt"
     if arguments.ddp:
         site, loader = None, DataLoader(dataset, BATCH_SIZE, sampler=DistributedSampler(dataset))
     else:
-        state, loader = (
-            load_checkpoint(path, model, optimizer),
-            DataLoader(dataset, BATCH_SIZE, shuffle=True),
-        )
+        state = load_checkpoint(path, model, optimizer)
+        loader = DataLoader(dataset, BATCH_SIZE, shuffle=True)
         site = tacit.torch.Site(
             parallel, optimizer, batch_size=BATCH_SIZE, steps=arguments.steps, state=state
         )
@@ -147,10 +142,8 @@ def main():
     torch.manual_seed(rank)
     arguments.out.mkdir(parents=True, exist_ok=True)
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
-    training, validation = (
-        read_sequences(arguments.train, tokenizer),
-        read_sequences(arguments.valid, tokenizer),
-    )
+    training = read_sequences(arguments.train, tokenizer)
+    validation = read_sequences(arguments.valid, tokenizer)
     model = AutoModelForCausalLM.from_pretrained(arguments.model).to(device)
     train(model, training, arguments)
     dist.destroy_process_group()

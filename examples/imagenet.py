@@ -1,7 +1,9 @@
-"""Trains ResNet-50 on ImageNet with the settings of the Gossip-PGA paper (Chen et al. 2021), which
-used 32 hosts of 8 GPUs.
+"""Trains ResNet-50 on ImageNet with the settings of the Gossip-PGA paper (Chen et al. 2021).
 
-    torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 imagenet.py /data/imagenet
+The paper used 32 hosts of 8 GPUs:
+
+    torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
+        imagenet.py /data/imagenet
 
 DistributedDataParallel connects the ranks of a host, and the method connects the hosts. This script
 has been tested only for a few steps on small data. Requires transformers and Pillow.
@@ -66,16 +68,12 @@ def random_crop(image, size):
     images.
     """
     for _ in range(10):
-        area, ratio = (
-            random.uniform(0.08, 1) * image.width * image.height,
-            (4 / 3) ** random.uniform(-1, 1),
-        )
+        area = random.uniform(0.08, 1) * image.width * image.height
+        ratio = (4 / 3) ** random.uniform(-1, 1)
         width, height = math.sqrt(area * ratio), math.sqrt(area / ratio)
         if width <= image.width and height <= image.height:
-            left, top = (
-                random.uniform(0, image.width - width),
-                random.uniform(0, image.height - height),
-            )
+            left = random.uniform(0, image.width - width)
+            top = random.uniform(0, image.height - height)
             image = image.crop((left, top, left + width, top + height)).resize(
                 (size, size), Image.BILINEAR
             )
@@ -89,11 +87,9 @@ def center_crop(image, size):
 
 class ImageFolder(torch.utils.data.Dataset):
     def __init__(self, directory, crop, size):
-        self.classes, self.crop, self.size = (
-            sorted(path for path in directory.iterdir() if path.is_dir()),
-            crop,
-            size,
-        )
+        self.classes = sorted(path for path in directory.iterdir() if path.is_dir())
+        self.crop = crop
+        self.size = size
         self.files = [
             (str(file), label)
             for label, path in enumerate(self.classes)
@@ -219,7 +215,7 @@ def main():
                 },
                 checkpoints[epoch + 1],
             )
-            # Returns once all ranks have saved.
+            # This call returns once all ranks have saved.
             accuracy = top1_accuracy(model, validation_loader, device)
         if epoch > 1:
             checkpoints[epoch - 1].unlink(missing_ok=True)

@@ -41,10 +41,8 @@ def train(model, lr, method, tokens, steps):
     """Return the held-out loss of the final model, and this process's rank."""
     dataset, held_out = split(tokens)
     parameters = [p for p in model.parameters() if p.requires_grad]
-    optimizer, loader = (
-        torch.optim.AdamW(parameters, lr=lr),
-        torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True),
-    )
+    optimizer = torch.optim.AdamW(parameters, lr=lr)
+    loader = torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True)
     with tacit.torch.Site(
         model, optimizer, method, batch_size=BATCH_SIZE, steps=steps, per="process"
     ) as site:
@@ -85,10 +83,8 @@ def main(name="", file=""):
     torch.manual_seed(0)  # frozen weights must be the same on all sites
     text = pathlib.Path(file).read_text()[:200_000] if file else MANUAL
     if name:
-        model, tokens = (
-            AutoModelForCausalLM.from_pretrained(name),
-            AutoTokenizer.from_pretrained(name).encode(text),
-        )
+        model = AutoModelForCausalLM.from_pretrained(name)
+        tokens = AutoTokenizer.from_pretrained(name).encode(text)
     else:
         model, tokens = small_model(), tokenize(text)
         train(model, 0.002, tacit.GossipPGA(), tokenize(SOURCE_CODE), 400)

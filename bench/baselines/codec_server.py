@@ -21,10 +21,10 @@ import time
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", MKL_NUM_THREADS="1")
 sys.dont_write_bytecode = True
 
-import numpy as np
+import numpy as np  # noqa: E402
 
-import codec_numpy
-from codec_check import Mismatch, check
+import codec_numpy  # noqa: E402
+from codec_check import Mismatch, check  # noqa: E402
 
 CHUNK_SIZES = [1 << 14, 1 << 15, 1 << 16, 1 << 17, 1 << 18]
 
@@ -81,7 +81,9 @@ class Server:
         self.activate(name, best)
         worst_ms = 1e3 * max(seconds.values())
         return {
-            "summary": f"in chunks of {best}, the best of {len(seconds)} sizes (worst {worst_ms:.1f} ms)"
+            "summary": (
+                f"in chunks of {best}, the best of {len(seconds)} sizes (worst {worst_ms:.1f} ms)"
+            )
         }
 
     def run(self, name, count):

@@ -98,16 +98,19 @@ def chart(title, rows, ratios):
         else:
             line, dashes = "L".join(f"{x(row.ratio)} {y(mean)}" for row, mean in points), "none"
         parts += [
-            f'<path d="M{line}M{right + 16} {key_y}h24" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>',
+            f'<path d="M{line}M{right + 16} {key_y}h24" fill="none" stroke="{color}" '
+            f'stroke-width="2" stroke-dasharray="{dashes}"/>',
             text(right + 48, key_y + 4, method, "start"),
         ]
         for row, mean in points:
             fill = "#fff" if any(bound for _, bound in row.efficiencies) else color
             parts.append(
-                f'<circle cx="{x(row.ratio)}" cy="{y(mean)}" r="3.5" fill="{fill}" stroke="{color}"/>'
+                f'<circle cx="{x(row.ratio)}" cy="{y(mean)}" r="3.5" fill="{fill}" '
+                f'stroke="{color}"/>'
             )
     return (
-        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 400" width="700" height="400" font-family="sans-serif" '
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 400" width="700" '
+        'height="400" font-family="sans-serif" '
         'font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
         + "\n".join(parts)
         + "\n</svg>\n"

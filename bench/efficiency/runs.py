@@ -122,4 +122,7 @@ def complete(cache, plan, jobs, execute=execute):
 
 
 def estimate(requests, jobs):
-    return f"{len(requests)} runs, about {sum(request.cpu_s for request in requests.values()) / jobs / 3600:.1f} h"
+    return (
+        f"{len(requests)} runs, about "
+        f"{sum(request.cpu_s for request in requests.values()) / jobs / 3600:.1f} h"
+    )

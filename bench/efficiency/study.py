@@ -111,7 +111,10 @@ class Study:
             else "gbit_per_s=1e6,latency_us=0"
         )
         if flags == AUTO and self.workload.step_copies:
-            link += f",sites=[1],copy_gb_per_s={4 * parameters * self.workload.step_copies / STEP_S / 1e9:.6g}"
+            link += (
+                ",sites=[1],"
+                f"copy_gb_per_s={4 * parameters * self.workload.step_copies / STEP_S / 1e9:.6g}"
+            )
         return f"sim(nodes={nodes},step_ms={1e3 * STEP_S:g},{link})"
 
     def train(self, method, flags, lr, *, nodes=None, ratio=0, length=1, seed=0, ready=True):

@@ -29,7 +29,10 @@ class Workload:
 
 def sparseloco(ratio):
     def overlapped(period, k, decay):
-        return f"--method sparseloco --period {period} --delay {period} --global-codec 'chunk_topk(k={k},error_decay={decay})'"
+        return (
+            f"--method sparseloco --period {period} --delay {period} --global-codec "
+            f"'chunk_topk(k={k},error_decay={decay})'"
+        )
 
     def fitting(period):
         # A chunk of 4,096 elements takes 14 k + 128 bits and goes to three peers; partial chunks

@@ -20,7 +20,7 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/golden"))
-import networks  # noqa: E402
+import networks
 
 WARMUP_STEPS, IMAGES = 3, 512
 MODELS = {

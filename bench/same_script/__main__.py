@@ -73,7 +73,7 @@ def measure(cache, name, command, steps, seeds, site_counts):
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda seed: cached("half", seed, steps // 2), range(seeds)))
     for sites, seed in [
-        (sites, seed) for sites in site_counts for seed in range(seeds if sites == 2 else 1)
+        (count, seed) for count in site_counts for seed in range(seeds if count == 2 else 1)
     ]:
         alone = cached(
             "unmodified", seed, is_stale=sites == 2 and key_of("sites=2", seed) not in cache.results

@@ -1,6 +1,7 @@
 """Measures jobs of sites on virtual hosts. Results are cached, so an interrupted benchmark resumes.
 
-lora        Trainer with LoRA on four sites behind firewalls, with a failure and a late join, against an undisturbed run
+lora        Trainer with LoRA on four sites behind firewalls, with a failure and a late join,
+            against an undisturbed run
 join        a third site joins at 124M parameters and 100 Mbit/s
 late        time to a loss if a site joins during the run
 links       time and loss with one open port, and with one slow uplink
@@ -9,7 +10,8 @@ traffic     bytes between sites with one and with two ranks each, and a packet c
 goodput     the work that reaches the model with one failure a minute, against torchft
 preemption  the same at 124M parameters and 100 Mbit/s, with one failure in five minutes
 throughput  the rate of uncompressed rounds on a long link, against iperf3
-memory      the extra memory of a site at 124M parameters, and the bytes that a round moves within it
+memory      the extra memory of a site at 124M parameters, and the bytes that a round moves
+            within it
 rounds      the CPU time of a round at 124M parameters
 faults      random faults in jobs of two to four sites
 """

@@ -93,7 +93,10 @@ def main():
     if config.last_uplink_bit_per_s:
         firewalls.run(
             len(HOSTS),
-            *f"tc qdisc replace dev eth0 root tbf rate {config.last_uplink_bit_per_s}bit burst 3028 limit 1514000".split(),
+            *(
+                f"tc qdisc replace dev eth0 root tbf rate {config.last_uplink_bit_per_s}bit "
+                "burst 3028 limit 1514000"
+            ).split(),
         )
     torch.set_num_threads(1)
     torch.manual_seed(config.seed)

@@ -24,7 +24,7 @@ from safetensors.numpy import load_file
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests/hosts"))
 
-import firewalls
+import firewalls  # noqa: E402
 
 SEQUENCES, POLL_S = 1600, 5
 STAYING, CHANGING = {"host1", "host2"}, {"host3", "host4"}

@@ -30,7 +30,7 @@ from tacit.torch._sites._sharded import ShardedState
 
 CONFIG, HOSTS = json.loads(sys.argv[1]), os.environ["TACIT_HOSTS"].split()
 WIDTH, LAYERS, TOKENS, ROUNDS = 768, 12, 50257, 3
-PLAN = tempfile.NamedTemporaryFile("w", buffering=1)  # noqa: SIM115
+PLAN = tempfile.NamedTemporaryFile("w", buffering=1)
 print(json.dumps({"type": "period", "to": 1, "bits": CONFIG["bits"], "overlaps": True}), file=PLAN)
 METHOD = tacit.Recipe("auto", schedule=f'auto(replay="{PLAN.name}")')
 OPTIONS = {

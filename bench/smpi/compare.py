@@ -36,7 +36,8 @@ CALIBRATION = [
 PLATFORM = """<?xml version='1.0'?>
 <!DOCTYPE platform SYSTEM "https://simgrid.org/simgrid.dtd">
 <platform version="4.1">
-  <cluster id="c" prefix="node-" suffix="" radical="0-{last}" speed="10Gf" bw="{bytes_per_s}Bps" lat="{link_us}us"
+  <cluster id="c" prefix="node-" suffix="" radical="0-{last}" speed="10Gf"
+           bw="{bytes_per_s}Bps" lat="{link_us}us"
            sharing_policy="SPLITDUPLEX"/>
 </platform>
 """

@@ -2,8 +2,10 @@
 
 Times include joining the job and ending it.
 
-real    11M parameters on two sites with one core each, at R = 100, against one machine and torchft's DiLoCo (40 minutes)
-padded  the workload `corpora` of the efficiency benchmark on four sites, at R = 30, with padded steps (10 minutes)
+real    11M parameters on two sites with one core each, at R = 100, against one machine and
+        torchft's DiLoCo (40 minutes)
+padded  the workload `corpora` of the efficiency benchmark on four sites, at R = 30, with
+        padded steps (10 minutes)
 
 Results are cached, so an interrupted benchmark resumes. See docs/results/benchmarks.md.
 """

@@ -129,7 +129,10 @@ def simulated_s(config, parameters, bit_per_s):
 
     It depends only on the model's size.
     """
-    backend = f"sim(nodes={NODES},step_ms={1e3 * config['step_s']},gbit_per_s={bit_per_s / 1e9},latency_us={500 * config['rtt_ms']})"
+    backend = (
+        f"sim(nodes={NODES},step_ms={1e3 * config['step_s']},gbit_per_s={bit_per_s / 1e9},"
+        f"latency_us={500 * config['rtt_ms']})"
+    )
     with tempfile.TemporaryDirectory() as directory:
         run = output_of(
             os.environ["TACIT_PROGRAM"],
@@ -284,7 +287,8 @@ def chart(results):
     right, bottom = left + len(PEERS) * panel, 62 + row_height * len(NAMES)
     scale = width / (7 * min(result.time_s.value for result in results.values()))
     parts = [
-        f'<text x="{left}" y="22" font-size="15">Seconds to the same loss: four hosts over TCP, steps padded to 50 ms</text>'
+        f'<text x="{left}" y="22" font-size="15">Seconds to the same loss: four hosts over '
+        "TCP, steps padded to 50 ms</text>"
     ]
     for k, name in enumerate(NAMES.values()):
         parts.append(
@@ -301,17 +305,19 @@ def chart(results):
                 color = "#d55e00" if method in AUTO else "#8a8a8a"
                 parts += [
                     f'<rect x="{x}" y="{y}" width="{length}" height="19" fill="{color}"/>',
-                    f'<text x="{x + length + 6}" y="{y + 14}">{format_time(result.time_s).replace("above", "&gt;")}</text>',
+                    f'<text x="{x + length + 6}" y="{y + 14}">'
+                    f"{format_time(result.time_s).replace('above', '&gt;')}</text>",
                 ]
                 if length == width:
                     parts.append(
-                        f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" stroke-width="5"/>'
+                        f'<path d="M{x + width - 24} {y + 21}l8 -23" stroke="#fff" '
+                        'stroke-width="5"/>'
                     )
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {right} {bottom}" width="{right}" height="{bottom}" '
-        'font-family="sans-serif" font-size="13" fill="#222">\n<rect width="100%" height="100%" fill="#fff"/>\n'
-        + "\n".join(parts)
-        + "\n</svg>\n"
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {right} {bottom}" '
+        f'width="{right}" height="{bottom}" '
+        'font-family="sans-serif" font-size="13" fill="#222">\n'
+        '<rect width="100%" height="100%" fill="#fff"/>\n' + "\n".join(parts) + "\n</svg>\n"
     )
 
 

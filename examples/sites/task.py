@@ -28,10 +28,8 @@ def parse_arguments(description):
 def make_datasets():
     """Returns the training and the test set."""
     generator = torch.Generator().manual_seed(0)
-    patterns, labels = (
-        torch.randn(10, 64, generator=generator),
-        torch.randint(10, (6000,), generator=generator),
-    )
+    patterns = torch.randn(10, 64, generator=generator)
+    labels = torch.randint(10, (6000,), generator=generator)
     inputs = patterns[labels] + 1.5 * torch.randn(6000, 64, generator=generator)
     return TensorDataset(inputs[:5000], labels[:5000]), TensorDataset(inputs[5000:], labels[5000:])
 

@@ -34,7 +34,7 @@ if "RANK" in os.environ:
         device_id=device if device.type == "cuda" else None,
     )
     model = torch.nn.parallel.DistributedDataParallel(module)
-# After DDP has broadcast rank 0's weights, because another host may have a later checkpoint.
+# Load after DDP has broadcast rank 0's weights, because another host may have a later checkpoint.
 if saved:
     module.load_state_dict(saved["model"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)

@@ -23,10 +23,8 @@ def train_loop(config):
         train, task.BATCH_SIZE, sampler=torch.utils.data.DistributedSampler(train)
     )
     model = ray.train.torch.prepare_model(task.make_model())
-    optimizer, device = (
-        torch.optim.AdamW(model.parameters(), lr=0.003),
-        ray.train.torch.get_device(),
-    )
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+    device = ray.train.torch.get_device()
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, config["steps"])
     site, report = prepare_site(
         model, optimizer, batch_size=task.BATCH_SIZE, scheduler=scheduler, **config

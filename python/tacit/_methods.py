@@ -26,7 +26,10 @@ class Method(abc.ABC):
 
 
 MethodLike: TypeAlias = Method | str | os.PathLike[str]
-"""A `Method`, a name from `tacit list recipes`, the path of a .toml file, or TOML text such as `'schedule = "every(8)"'`."""
+"""A `Method`, a name from `tacit list recipes`, the path of a .toml file, or TOML text.
+
+An example of TOML text is `'schedule = "every(8)"'`.
+"""
 
 
 @dataclass(frozen=True)
@@ -141,7 +144,8 @@ class Auto(Method):
         replay = json.dumps(os.fspath(self.replay or ""), ensure_ascii=False)
         return Recipe(
             "auto",
-            schedule=f"auto(sensitivity={self.sensitivity}, max_mbit_per_s={self.max_mbit_per_s or 0}, "
+            schedule=f"auto(sensitivity={self.sensitivity}, "
+            f"max_mbit_per_s={self.max_mbit_per_s or 0}, "
             f"max_period={self.max_period}, replay={replay})",
         )
 
@@ -212,8 +216,9 @@ class DiLoCo(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class StreamingDiLoCo(DiLoCo):
-    """DiLoCo that averages one fragment of the model at a time, overlapped with training (Douillard
-    et al. 2025).
+    """DiLoCo that averages one fragment of the model at a time (Douillard et al. 2025).
+
+    The averaging overlaps with training.
 
     Args:
         period: Steps between two averages of the same fragment.
@@ -327,8 +332,9 @@ class LUPA(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Method):
-    """Local SGD that keeps the consensus distance proportional to the learning rate (Jiang and
-    Agrawal 2020). Requires `steps`.
+    """Local SGD that keeps the consensus distance proportional to the learning rate.
+
+    Follows Jiang and Agrawal 2020. Requires `steps`.
 
     Args:
         initial_period: Period while the target distance is being measured.
@@ -341,14 +347,16 @@ class ADPSGD(Method):
     def _recipe(self) -> Recipe:
         return Recipe(
             "adpsgd",
-            schedule=f"variance(initial_period={self.initial_period}, max_period={self.max_period})",
+            schedule=f"variance(initial_period={self.initial_period}, "
+            f"max_period={self.max_period})",
         )
 
 
 @dataclass(frozen=True, kw_only=True)
 class A2SGD(Method):
-    """Exchanges only the means of the positive and the negative gradient elements (Bhattacharya et
-    al. 2020).
+    """Exchanges only the means of the positive and the negative gradient elements.
+
+    Follows Bhattacharya et al. 2020.
 
     Args:
         period: Steps between averages of the models.

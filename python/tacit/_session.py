@@ -132,8 +132,9 @@ class Session:
 
     @property
     def generation(self) -> int:
-        """A counter that starts at 1 and increases with each membership change, which may change
-        `rank` and `size`.
+        """A counter that starts at 1 and increases with each membership change.
+
+        Such a change may also change `rank` and `size`.
         """
         return int(library.tacit_generation(self._handle))
 
@@ -148,8 +149,9 @@ class Session:
         return StepFlag(library.tacit_step_flags(self._handle))
 
     def stats(self) -> dict[str, Any]:
-        """Return the summary that `tacit run --json` prints, as of the last log record, which only
-        rank 0 receives.
+        """Return the summary that `tacit run --json` prints, as of the last log record.
+
+        Only rank 0 receives log records.
 
         Returns:
             A dictionary. On any rank, "warnings" lists the library's warnings, and "steps" after
@@ -196,13 +198,12 @@ class Session:
         check(
             library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None)
         )
-        # Also keeps the session alive after the function that created it has returned.
+        # This also keeps the session alive after the function that created it has returned.
         atexit.register(self._at_exit)
         self._call(library.tacit_start)
 
     def begin_step(self, lr: float, loss: float = math.nan, *, valid: bool = True) -> bool:
-        """Begin a step after computing a batch's gradients, and average them if the method requires
-        it.
+        """Begin a step after computing a batch's gradients; average them if the method needs it.
 
         Args:
             lr: The learning rate of this step.
@@ -227,8 +228,9 @@ class Session:
         self._call(library.tacit_end_step_async)
 
     def gradient_ready(self, position: int, address: int) -> None:
-        """Report during the backward pass that one gradient is final, so that bucketed codecs can
-        send it early.
+        """Report during the backward pass that one gradient is final.
+
+        Bucketed codecs can then send it early.
 
         Args:
             position: The gradient's position among the bound arrays.
@@ -238,8 +240,9 @@ class Session:
             self._call(library.tacit_gradient_ready, position, address)
 
     def fingerprint_batch(self, fingerprint: float) -> None:
-        """Identify the next step's batch if its loss is unknown, so that ranks with identical data
-        get a warning.
+        """Identify the next step's batch if its loss is unknown.
+
+        Ranks with identical data then get a warning.
 
         Args:
             fingerprint: Any value that depends on the batch, such as the gradient norm.
@@ -247,8 +250,9 @@ class Session:
         check(library.tacit_fingerprint_batch(self._handle, fingerprint))
 
     def average_model(self) -> None:
-        """Replace the parameters and running statistics with their average over all ranks, until
-        `restore_model`. Collective.
+        """Replace the parameters and running statistics with their average over all ranks.
+
+        The average stays in place until `restore_model`. Collective.
         """
         self._call(library.tacit_average_model)
 
@@ -267,8 +271,9 @@ class Session:
         self._call(library.tacit_save, os.fsencode(path))
 
     def load(self, path: str | os.PathLike[str]) -> bool:
-        """Resume from a saved state, and return whether any rank has loaded another's, which resets
-        residuals. Collective.
+        """Resume from a saved state, and return whether any rank has loaded another's.
+
+        Loading another rank's state resets residuals. Collective.
 
         Args:
             path: A file that this rank, or rank 0, has saved with the same method and arrays.
@@ -333,9 +338,7 @@ class Session:
         self._set({f"require.{name}": value for name, value in values.items()})
 
     def _call(self, function: Callable[..., int], *arguments: object) -> int:
-        """Call a C function that may communicate or access the bound arrays, and log any new
-        warnings.
-        """
+        """Call a C function that may communicate or access bound arrays, and log new warnings."""
         handle = self._handle
         with _callbacks.deferring_signals() if self._callbacks else contextlib.nullcontext():
             result = function(handle, *arguments)
@@ -363,8 +366,9 @@ class Session:
         check(library.tacit_set_moment_callback(self._handle, callback, None))
 
     def _at_exit(self) -> None:
-        """Shut down without knowing whether the script has succeeded: exit handlers cannot see the
-        code of `sys.exit`.
+        """Shut down without knowing whether the script has succeeded.
+
+        Exit handlers cannot see the code of `sys.exit`.
 
         The job is complete only if all ranks stop after the same step. Ending it costs a transfer
         of the model, so that is done only if files are to be written.

@@ -1,7 +1,7 @@
-"""Checks tacit on an accelerator, measures the cost of a round there, and predicts the speedup of a
-job.
+"""Checks tacit on an accelerator, measures a round's cost there, and predicts a job's speedup.
 
-    python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200] [--sites 4] [--gbit 1]
+    python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200]
+                             [--sites 4] [--gbit 1]
 
 With two or more ranks, as under torchrun, it also checks their averages.
 """
@@ -136,8 +136,9 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
 
 
 def auto_learns(is_sharded: bool, device: torch.device) -> bool:
-    """Return whether the default method learns a mapping of which each rank sees a part, and ends
-    with one model.
+    """Return whether the default method learns a mapping and ends with one model.
+
+    Each rank sees only a part of the mapping.
     """
     torch.manual_seed(0)
     size, tokens = dist.get_world_size(), torch.arange(256, device=device)

@@ -17,10 +17,14 @@ PROGRAM = os.environ["TACIT_PROGRAM"]
 PICTURES = pathlib.Path(os.environ.get("TACIT_PICTURES", tempfile.gettempdir()))
 METHODS = ("parallel", "local", "gossip-aga")
 
-CURVES = "return [...document.querySelectorAll('[data-plot]')].map(f => f.querySelectorAll('.series:not(.raw)').length)"
+CURVES = (
+    "return [...document.querySelectorAll('[data-plot]')].map(f => "
+    "f.querySelectorAll('.series:not(.raw)').length)"
+)
 # Returns the smallest rendered text height.
 MIN_TEXT_HEIGHT = """return Math.min(...[...document.querySelectorAll('svg text, td, th, p, dd')]
-    .filter(e => e.checkVisibility() && e.textContent.trim()).map(e => e.getBoundingClientRect().height))"""
+    .filter(e => e.checkVisibility() && e.textContent.trim())
+    .map(e => e.getBoundingClientRect().height))"""
 
 
 def tacit(directory, *args):
@@ -85,7 +89,10 @@ class Report(BrowserTestCase):
 
     def test_axes_can_be_changed(self):
         self.open(self.page)
-        label = "return [...document.querySelectorAll('[data-plot] text')].some(t => t.textContent === arguments[0])"
+        label = (
+            "return [...document.querySelectorAll('[data-plot] text')].some(t => t.textContent "
+            "=== arguments[0])"
+        )
         self.assertFalse(self.browser.run(label, "steps"))
         self.browser.run("document.querySelectorAll('[name=x-axis]')[1].click()")
         self.assertTrue(self.browser.run(label, "steps"))
@@ -96,10 +103,15 @@ class Report(BrowserTestCase):
 
     def test_values_can_be_read_by_pointer_and_by_keyboard(self):
         self.open(self.page)
-        tip = "const t = document.querySelector('[data-plot] .tip'); return t.hidden ? '' : t.textContent"
+        tip = (
+            "const t = document.querySelector('[data-plot] .tip'); "
+            "return t.hidden ? '' : t.textContent"
+        )
         self.assertEqual(self.browser.run(tip), "")
-        self.browser.run("""const svg = document.querySelector('[data-plot] > svg'), box = svg.getBoundingClientRect();
-            svg.dispatchEvent(new PointerEvent('pointermove', {clientX: box.left + box.width / 2, bubbles: true}))""")
+        self.browser.run("""const svg = document.querySelector('[data-plot] > svg'),
+                box = svg.getBoundingClientRect();
+            svg.dispatchEvent(new PointerEvent('pointermove',
+                {clientX: box.left + box.width / 2, bubbles: true}))""")
         for method in METHODS:
             self.assertIn(method, self.browser.run(tip))
         before = self.browser.run(tip)
@@ -109,7 +121,10 @@ class Report(BrowserTestCase):
 
     def test_tables_can_be_sorted(self):
         self.open(self.page)
-        column = "return [...document.querySelectorAll('.sortable tbody tr')].map(r => parseFloat(r.cells[7].textContent))"
+        column = (
+            "return [...document.querySelectorAll('.sortable tbody tr')].map(r => "
+            "parseFloat(r.cells[7].textContent))"
+        )
         for order in (1, -1):
             self.browser.run("document.querySelectorAll('.sortable th button')[7].click()")
             values = self.browser.run(column)

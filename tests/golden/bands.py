@@ -272,7 +272,10 @@ def main():
         print(name.ljust(32), format_bands(results), flush=True)
         failed.append({"name": name} | results)
     head = json.dumps({"nodes": NODES, "steps": STEPS, "seeds": SEEDS})[1:-1]
-    spec = f'{{\n {head},\n "methods": {format_rows(methods)},\n "failures": {format_rows(failed)}\n}}\n'
+    spec = (
+        f'{{\n {head},\n "methods": {format_rows(methods)},\n "failures": {format_rows(failed)}\n'
+        f"}}\n"
+    )
     pathlib.Path(__file__).with_suffix(".json").write_text(spec)
 
 

@@ -413,8 +413,8 @@ def streaming_cases():
             for merge in (0.0, 0.5):
                 yield Case(
                     f"{count} fragments, delay {delay}, merge {merge}",
-                    lambda c=count, p=period, l=delay, m=merge: Recipe(
-                        schedule=Every(p), fragments=c, delay=l, merge=m
+                    lambda c=count, p=period, d=delay, m=merge: Recipe(
+                        schedule=Every(p), fragments=c, delay=d, merge=m
                     ),
                 )
     yield Case("merge of the whole model", lambda: Recipe(schedule=Every(5), merge=0.3))

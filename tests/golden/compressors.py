@@ -1,9 +1,12 @@
 """Reference codecs, vectorized over nodes: arrays are float32 with one row per node.
 
     codec = TopK(0.05)
-    codec.start(nodes, tensors)                 tensors: the (rows, columns) of each tensor, in order
-    codec.exchange(gradients, keys)             returns each node's compressed mean; sets `messages` and `sent`
-    codec.roundtrip(v, keys)                    encodes and decodes each row of v, without error feedback
+    codec.start(nodes, tensors)                 tensors: the (rows, columns) of each tensor,
+                                                in order
+    codec.exchange(gradients, keys)             returns each node's compressed mean;
+                                                sets `messages` and `sent`
+    codec.roundtrip(v, keys)                    encodes and decodes each row of v,
+                                                without error feedback
 
 After either call, `codec.bytes` holds each node's message size. `codec.margin` is the smallest
 relative distance so far between a value and a selection or quantization threshold.
@@ -68,7 +71,7 @@ def split_points(tensors, count):
 
 
 def tensors_in(tensors, segment):
-    """Yields the shapes of the tensors in a segment: whole rows of matrices and ranges of vectors."""
+    """Yields the shapes of a segment's tensors: whole rows of matrices and ranges of vectors."""
     offset = 0
     for rows, columns in tensors:
         first, last = max(segment.start, offset), min(segment.stop, offset + rows * columns)
@@ -220,7 +223,7 @@ class TopK(Codec):
 
 
 class GaussianK(Codec):
-    """Estimates the top-k threshold from a normal distribution and adjusts it at most three times."""
+    """Estimates the top-k threshold from a normal distribution, with at most three adjustments."""
 
     def __init__(self, density):
         self.density = density

@@ -78,7 +78,7 @@ class UpdateScale:
 
 
 class LookaheadRun(Run):
-    """A run whose delay equals its period, so that each round completes when the next one starts."""
+    """A run whose delay equals its period, so that each round completes when the next starts."""
 
     def __init__(self, recipe, task, steps):
         super().__init__(recipe, task, steps)

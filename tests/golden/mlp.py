@@ -28,7 +28,7 @@ def uint64(values):
 
 
 def normals(key, count):
-    """Returns `count` normal samples per key, by Box-Muller in blocks of 16 cosines and 16 sines."""
+    """Returns `count` normal samples per key: Box-Muller in blocks of 16 cosines and 16 sines."""
     bits = Key(0, state=key.state[..., None]).bits(np.arange(-(-count // 32) * 16))
     mantissa = (bits >> np.uint64(33)).astype(np.float32) + np.float32(0.5)
     radius = np.sqrt(-2 * np.log(mantissa.astype(np.float64) * 2.0**-31))
@@ -39,7 +39,7 @@ def normals(key, count):
 
 
 def shuffled(key, count, position):
-    """Maps `position` through a random permutation of range(count), an eight-round Feistel network."""
+    """Maps `position` through a random permutation of range(count), an 8-round Feistel network."""
     bits = max(1, (count - 1).bit_length())
     low_bits = uint64(bits // 2)
     low_mask, high_mask = uint64(2 ** (bits // 2) - 1), uint64(2 ** (bits - bits // 2) - 1)

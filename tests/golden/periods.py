@@ -310,7 +310,7 @@ def losses_from(losses, lrs=(0.1,)):
 
 
 def level(lr_at, nodes=16):
-    """Returns a feed with consensus distance lr^2 sigma^2 p (1 - 1/n), for period p and sigma = 1."""
+    """Returns a feed with consensus distance lr^2 sigma^2 p (1 - 1/n), for period p, sigma = 1."""
 
     def feed(_index, step, period):
         lr = lr_at(step)

@@ -366,7 +366,7 @@ class AdamW:
 
 
 class Muon:
-    """Muon (Jordan et al. 2024) for all matrices except the last, and AdamW for the other tensors."""
+    """Muon (Jordan et al. 2024) for all matrices but the last, and AdamW for the other tensors."""
 
     def __init__(self, tensors, lr, momentum=0.95, adamw_lr=3e-4):
         *self.hidden, _ = (part for part in tensors if part[1] > 1)

@@ -217,7 +217,7 @@ class Replicas:
         return self.anchor
 
     def communicate(self, step, due):
-        """Communicates without delay: seeds that are due average globally, and the others gossip."""
+        """Communicates without delay: seeds that are due average globally; the others gossip."""
         averaging = np.array([d == "parameters" for d in due])
         mixed = self.x
         gossips = self.method.topology != "none" and (step + 1) % self.method.gossip_every == 0

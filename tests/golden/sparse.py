@@ -2,7 +2,8 @@
 """Computes the indices that the sparse codecs of compressors.py select, and messages of the
 `sparse` codec.
 
-    sparse.py       writes sparse.json, the expected values for gaussiank_test.cpp, randk_test.cpp and sparse_test.cpp
+    sparse.py       writes sparse.json, the expected values for gaussiank_test.cpp, randk_test.cpp
+                    and sparse_test.cpp
 """
 
 import json
@@ -10,7 +11,7 @@ import pathlib
 
 import numpy as np
 
-from compressors import F32, StepKeys, GaussianK, RandK
+from compressors import F32, GaussianK, RandK, StepKeys
 from key import Key
 
 

@@ -1,4 +1,4 @@
-"""Tests checkpoints on hosts without a shared file system, including after a kill or a full disk."""
+"""Tests checkpoints on hosts without a shared file system, including after a kill or full disk."""
 
 import subprocess
 

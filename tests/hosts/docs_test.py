@@ -20,7 +20,8 @@ BLOCK = re.compile(r"^```bash ([\w-]+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SRUN = """#!/bin/bash
 while [[ $1 == -* ]]; do shift; done
 for task in 0 1 2 3; do
-  SLURM_JOB_ID=77 SLURM_STEP_ID=0 SLURM_PROCID=$task SLURM_LOCALID=$((task % 2)) SLURM_NODEID=$((task / 2)) \\
+  SLURM_JOB_ID=77 SLURM_STEP_ID=0 SLURM_PROCID=$task \\
+  SLURM_LOCALID=$((task % 2)) SLURM_NODEID=$((task / 2)) \\
   SLURM_NTASKS=4 SLURM_STEP_NUM_TASKS=4 SLURM_NNODES=2 SLURM_STEP_NUM_NODES=2 \\
   SLURM_TASKS_PER_NODE='2(x2)' SLURM_STEP_TASKS_PER_NODE='2(x2)' \\
   SLURM_JOB_NODELIST='host[1-2]' SLURM_STEP_NODELIST='host[1-2]' on-host $((task / 2 + 1)) "$@" &

@@ -32,7 +32,10 @@ class NetworkTestCase(cluster.HostsTestCase):
         for host in range(1, nodes + 1):
             self.link(host, "rate", rate)
         before = [cluster.bytes_sent(host) for host in range(1, nodes + 1)]
-        transferred = lambda: [cluster.bytes_sent(host + 1) - before[host] for host in range(nodes)]
+
+        def transferred():
+            return [cluster.bytes_sent(host + 1) - before[host] for host in range(nodes)]
+
         ranks = self.start_ranks(args, nodes)
         self.wait_until(lambda: min(transferred()) > 150_000, ranks)
         self.assertLess(max(transferred()), 4 * DIMENSION / nodes)

@@ -219,7 +219,8 @@ class Faults(Job):
         self.assertNotEqual(self.finish(30), 0)
         self.assertRegex(
             self.output(),
-            r"rank 1 .*: timed out after 1 s at step \d+ waiting for rank 0 .*\(\w+, phase \d.*`timeout_s`",
+            r"rank 1 .*: timed out after 1 s at step \d+ waiting for rank 0 .*\(\w+, "
+            r"phase \d.*`timeout_s`",
         )
 
     def test_c_api_distinguishes_a_timeout_from_a_lost_peer(self):

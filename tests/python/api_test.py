@@ -251,9 +251,12 @@ def test_importing_and_training_leave_pytorch_unpatched():
 import inspect, sys, torch, torch.distributed as dist
 
 def snapshot():
-    modules = [module for name, module in list(sys.modules.items()) if name.split(".")[0] == "torch"]
-    classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
-    return {(id(owner), name): value for owner in modules + classes for name, value in vars(owner).items()
+    modules = [module for name, module in list(sys.modules.items())
+               if name.split(".")[0] == "torch"]
+    classes = [value for module in modules for value in vars(module).values()
+               if issubclass(type(value), type)]
+    return {(id(owner), name): value for owner in modules + classes
+            for name, value in vars(owner).items()
             if callable(value) or type(value) in (property, classmethod, staticmethod)}
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -266,7 +269,8 @@ model(torch.ones(2)).sum().backward()
 optimizer.step()
 after = snapshot()
 changed = [key[1] for key, value in before.items() if after.get(key) is not value]
-added = [key[1] for key, value in after.items() if inspect.isfunction(value) and value.__module__.startswith("tacit")]
+added = [key[1] for key, value in after.items()
+         if inspect.isfunction(value) and value.__module__.startswith("tacit")]
 assert not changed and not added, (changed, added)
 dist.destroy_process_group()
 """)

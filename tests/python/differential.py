@@ -336,7 +336,7 @@ def train(s, side, log, start=0, checkpoint=None):
 
 
 def tcp_counters():
-    """Return the kernel's count of the bytes written to each TCP socket of this process, by inode."""
+    """Return the kernel's count of bytes written to each TCP socket of this process, by inode."""
     counters = {}
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # Not a TCP socket, or closed meanwhile.
@@ -365,7 +365,7 @@ class Log:
         )
 
     def metered(self, batches):
-        """Yield the batches and count the bytes of each, so that setup and teardown are left out."""
+        """Yield the batches and count the bytes of each, leaving out setup and teardown."""
         dist.barrier()  # The last messages of the setup may still be queued.
         before, start = tcp_counters(), time.monotonic()
         for batch in batches:

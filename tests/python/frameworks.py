@@ -1,4 +1,4 @@
-"""Rank functions that combine a backend with DDP, FSDP, torch.compile, checkpoints and GradScaler."""
+"""Rank functions that use a backend with DDP, FSDP, torch.compile, checkpoints and GradScaler."""
 
 import os
 from unittest import mock
@@ -123,7 +123,7 @@ def destroy_group():
 
 
 def train_two_models():
-    """Return two models trained alternately, as in a GAN, and the same models trained separately."""
+    """Return two models trained alternately, as in a GAN, and the same two trained separately."""
     runs = [Run("gossip-pga", make_model(seed), steps=STEPS) for seed in (1, 2)]
     for run in runs * STEPS:
         run.train(1)

@@ -261,8 +261,10 @@ class TestPyTorchGuide:
             import os, torch, transformers as hf
             arguments, = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses()
             torch.manual_seed(os.getpid())
-            model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1))
-            hf.Trainer(model, arguments, train_dataset=[{"input_ids": x, "labels": x} for x in torch.randint(16, (80, 4))]).train()
+            model = hf.GPT2LMHeadModel(
+                hf.GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1))
+            hf.Trainer(model, arguments, train_dataset=[
+                {"input_ids": x, "labels": x} for x in torch.randint(16, (80, 4))]).train()
             """)
         )
         shell(command)

@@ -111,7 +111,8 @@ import torch
 torch.distributed.init_process_group("gloo")
 ddp = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(2, 2))
 import tacit.torch
-with tacit.torch.Site(model, torch.optim.SGD(model.parameters(), 0.1), "local", batch_size=1, backend="tcp"):
+with tacit.torch.Site(model, torch.optim.SGD(model.parameters(), 0.1), "local",
+                      batch_size=1, backend="tcp"):
     ddp(torch.ones(2))
 """
 
@@ -210,7 +211,10 @@ def fraction_of_small_updates_kept(method, **settings):
 
 
 def test_bf16_weights_keep_small_updates():
-    sparse = 'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2, error_decay=1)"\ndelay = 6\ndelay_correction = "lookahead"'
+    sparse = (
+        'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2, error_decay=1)"\ndelay = 6\n'
+        'delay_correction = "lookahead"'
+    )
     cases = [{"method": method} for method in ("local", "delayed-local", "gossip", sparse)]
     cases.append({"method": "local", "backend": "torch"})
     for case, results in for_each(fraction_of_small_updates_kept, cases, ranks=4):
@@ -564,7 +568,8 @@ torch.set_num_threads(1)
 rank, resumes = int(os.environ["RANK"]), sys.argv[1] == "resume"
 torch.manual_seed(resumes)
 model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
-optimizer, state = torch.optim.SGD(model.parameters(), 1e-3), torch.load(f"{rank}.pt") if resumes else None
+optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+state = torch.load(f"{rank}.pt") if resumes else None
 site = tacit.torch.Site(model, optimizer, batch_size=1, backend="tcp", state=state)
 
 def step(number):

@@ -256,7 +256,7 @@ def test_sites_in_lockstep_may_all_evaluate_for_long(cluster):
 
 
 def use_a_parameter_once(directory, shard_dim, **options):
-    """Return the weights, before end(), of a parameter that has a gradient only in the first step."""
+    """Return the weights, before end(), of a parameter with a gradient only in the first step."""
 
     def full(value):
         tensor = torch.full((2, 2), value)

@@ -1,4 +1,4 @@
-"""Tests that the divided state of `auto` keeps each update, whatever the scripts do between rounds."""
+"""Tests that the divided state of `auto` keeps each update, whatever scripts do between rounds."""
 
 import contextlib
 import itertools

@@ -424,7 +424,7 @@ class Site:
             process.wait()
 
     def result(self, seconds=60):
-        """Wait for the site to exit, and return the results of its ranks, or None if it has failed."""
+        """Wait for the site to exit, and return its ranks' results, or None if it has failed."""
         wait_until(lambda: not self.is_running(), seconds, self.cluster.describe)
         if any(process.returncode for process in self.processes):
             return None

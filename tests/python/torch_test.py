@@ -66,7 +66,7 @@ def run_all(*calls, **kwargs):
 
 class TestAgainstPyTorch:
     def check(self, pairs, tolerance):
-        """Assert that each pair of arguments, for PyTorch and for tacit, gives the same parameters."""
+        """Assert that each pair of arguments, for PyTorch and tacit, gives the same parameters."""
         results = run_all(
             *(call for pair in pairs for call in zip(("train_with_ddp", "train_with_tacit"), pair))
         )
@@ -475,7 +475,7 @@ class TestTraining:
             assert all(abs(x) < 100 for model in ranks for x in model)
 
     def test_replicas_stay_identical_after_an_overflow_in_an_averaging_step(self):
-        """SlowMo's outer step depends on the learning rate, which a skipped step must still report."""
+        """SlowMo's outer step uses the learning rate, which a skipped step must still report."""
         first, second = job.run(
             "frameworks.overflow", ranks=2, method="slowmo", schedule="every(4)", outer_every=1
         )

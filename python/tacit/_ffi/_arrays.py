@@ -20,7 +20,7 @@ _DTYPES = {
     "d": _native.FLOAT64,
     "e": _native.FLOAT16,
 }
-# Their arrays export memory through DLPack as if it were writable.
+# These libraries' arrays export memory through DLPack as if it were writable.
 _IMMUTABLE = ("jax", "jaxlib", "tensorflow", "mlx")
 
 

@@ -1,5 +1,6 @@
-"""Mirrors the callback structs of include/tacit/device.h, and passes exceptions and signals across
-the library.
+"""Mirrors the callback structs of include/tacit/device.h.
+
+Also passes exceptions and signals across the library.
 """
 
 from __future__ import annotations
@@ -120,10 +121,8 @@ def moment_callback(read: Callable[[int, int], None]) -> object:
     return _callback(_size, _pointer)(_guarded(read))
 
 
-_copy, _transfer = (
-    _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer)),
-    _callback(_int, _pointer, _size),
-)
+_copy = _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer))
+_transfer = _callback(_int, _pointer, _size)
 
 
 class Storage(_Callbacks):

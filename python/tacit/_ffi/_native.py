@@ -53,15 +53,24 @@ class StepFlag(enum.IntFlag):
     NEW_GRADIENTS = 1
     """`begin_step` replaced the bound gradients."""
     RESTORED = 2
-    """This rank's update was rejected and its model restored. The caller should reset its optimizer."""
+    """This rank's update was rejected and its model restored.
+
+    The caller should reset its optimizer.
+    """
     GRADIENT_EXCLUDED = 4
     """Some rank's gradient was not finite and was excluded from the average."""
     OPTIMIZER_RESET = 8
-    """`end_step` reset the bound optimizer state. The caller should reset the rest, such as Adam's step count."""
+    """`end_step` reset the bound optimizer state.
+
+    The caller should reset the rest, such as Adam's step count.
+    """
     ROUND = 16
     """`end_step` will read and write the parameters."""
     MODEL_REPLACED = 32
-    """A joining site has brought a more advanced model. The caller should discard its unsent changes."""
+    """A joining site has brought a more advanced model.
+
+    The caller should discard its unsent changes.
+    """
     NEW_SHARED_MODEL = 64
     """The step has changed the shared model of a job of sites."""
 
@@ -117,13 +126,11 @@ def _load() -> ctypes.CDLL:
             f"{path} has ABI version {library.tacit_abi()}, but this package requires {ABI}; "
             "install both from the same release"
         )
-    pointer, text, integer, size, real = (
-        ctypes.c_void_p,
-        ctypes.c_char_p,
-        ctypes.c_int,
-        ctypes.c_size_t,
-        ctypes.c_double,
-    )
+    pointer = ctypes.c_void_p
+    text = ctypes.c_char_p
+    integer = ctypes.c_int
+    size = ctypes.c_size_t
+    real = ctypes.c_double
     library.tacit_version.restype = library.tacit_last_error.restype = text
     library.tacit_close.restype = library.tacit_encode_sparse.restype = (
         library.tacit_decode_sparse.restype
@@ -175,7 +182,7 @@ def _load() -> ctypes.CDLL:
 
 
 library = _load()
-# Raised in callbacks; exceptions cannot propagate through the library.
+# Exceptions raised in callbacks, which cannot propagate through the library.
 callback_errors: list[BaseException] = []
 EXCEPTIONS: dict[int, type[Error]] = {
     Status.INVALID_ARGUMENT: ConfigError,

@@ -57,7 +57,7 @@ def prepare_site(
         for name, value in objects.items():
             value.load_state_dict(saved[name])
     options.setdefault("state", saved.get("site"))
-    # Even if it is unused, so that later sites keep their names after a restart.
+    # Take a name even if it is unused, so that later sites keep their names after a restart.
     default_name = _next_job_name()
     starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
     if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
@@ -81,8 +81,9 @@ def prepare_site(
 
 
 def _next_job_name() -> str | None:
-    """Return a name that is unique but repeats when Ray restarts the workers, if this release of
-    Ray identifies its runs.
+    """Return a name that is unique but repeats when Ray restarts the workers.
+
+    This requires a release of Ray that identifies its runs.
     """
     try:
         from ray.train.v2._internal.execution.context import get_train_context

@@ -1,5 +1,6 @@
-"""Binds PyTorch tensors to a session: directly if they are contiguous in host memory, and otherwise
-through callbacks.
+"""Binds PyTorch tensors to a session.
+
+Tensors that are contiguous in host memory are bound directly, and others through callbacks.
 """
 
 from __future__ import annotations
@@ -32,19 +33,15 @@ class Storage:
         self.views: dict[tuple[int, int], FlatView] = {}
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
-        view, whole = (
-            self.views[source[0].role, source[0].index],
-            range(source[0].first, source[0].first + buffer[0].size),
-        )
+        view = self.views[source[0].role, source[0].index]
+        whole = range(source[0].first, source[0].first + buffer[0].size)
         for span in pieces(whole):
             if (values := view.read(span, 0)) is not None:
                 _staging.copy(part(_staging.host_tensor(buffer[0]), whole, span), values)
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
-        view, whole = (
-            self.views[target[0].role, target[0].index],
-            range(target[0].first, target[0].first + buffer[0].size),
-        )
+        view = self.views[target[0].role, target[0].index]
+        whole = range(target[0].first, target[0].first + buffer[0].size)
         for span in pieces(whole):
             values = torch.empty(len(span), dtype=torch.float32, device=view.device)
             _staging.copy(values, part(_staging.host_tensor(buffer[0]), whole, span))

@@ -1,5 +1,4 @@
-"""The steps of a pass of `auto`: in tensor operations, in C++ for host memory, and in Triton for
-GPUs.
+"""The steps of a pass of `auto`: in tensor operations, C++ for host memory, and Triton for GPUs.
 
 All implementations encode the same bytes and decode the same floats, so sites with different
 devices keep one shared model.
@@ -97,9 +96,7 @@ class TensorKernels:
         return after.dot(after)
 
     def restart(self, change: Change, lead: float) -> None:
-        """Subtract `lead * after` from the residual, and then set `after` so that the change is
-        zero.
-        """
+        """Subtract `lead * after` from the residual, then set `after` to make the change zero."""
         after, before, residual, share = change
         torch.mul(residual.sub_(after, alpha=lead), share, out=after).add_(before)
 
@@ -271,8 +268,9 @@ def _runs(indices: list[int]) -> list[tuple[int, range]]:
 
 
 def _equal_blocks(term: Term) -> Iterator[tuple[range, int, torch.Tensor]]:
-    """Yield the elements, the groups per block and the bytes by block, for the whole blocks and
-    then for a partial one.
+    """Yield the elements, the groups per block and the bytes by block.
+
+    The whole blocks come first, and then a partial one.
     """
     count, rest = divmod(len(term.span), term.layout.block_size)
     if whole := term.span[: len(term.span) - rest]:

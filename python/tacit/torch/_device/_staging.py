@@ -8,7 +8,7 @@ import torch
 from ..._ffi._callbacks import Buffer
 
 _PIECE = 1 << 22  # elements per pinned buffer
-# The same for bytes; each piece of a message would make a round wait for the GPU.
+# Bytes per pinned buffer of a message. Each piece makes a round wait for the GPU.
 _MESSAGE_PIECE = 1 << 27
 _IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
 
@@ -26,8 +26,9 @@ def host_tensor(buffer: Buffer) -> torch.Tensor:
 
 
 def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a buffer from PyTorch's cache of pinned memory, which does not reuse it until its
-    transfers have ended.
+    """Return a buffer from PyTorch's cache of pinned memory.
+
+    The cache does not reuse the buffer until its transfers have ended.
     """
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 

@@ -23,8 +23,9 @@ class Stopwatch:
         self._began_s, self._began = time.monotonic(), self._record()
 
     def stop(self) -> float:
-        """Return the seconds of the last interval that the device has completed, or else those of
-        this one on the host.
+        """Return the seconds of the last interval that the device has completed.
+
+        If there is none, return those of this interval on the host.
         """
         if self._began is not None and (ended := self._record()) is not None:
             self._pending.append((self._began, ended))

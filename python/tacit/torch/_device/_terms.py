@@ -1,5 +1,6 @@
-"""Views of any range of a message of the `sparse` codec, whose bytes docs/reference/wire-format.md
-specifies.
+"""Views of any range of a message of the `sparse` codec.
+
+docs/reference/wire-format.md specifies the message's bytes.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Term:
     weight: float
     layout: Format
     data: torch.Tensor
-    # Otherwise the bytes are in host memory, and move to a device piece by piece.
+    # If false, the bytes are in host memory, and move to a device piece by piece.
     is_uploaded: bool = False
 
     @staticmethod

@@ -107,11 +107,9 @@ def restart(after, before, residual, size, share, lead):
 @_kernel
 def encode(data, size, group_size, levels, code_bits, values):
     data, first, length, groups = _locate(data, size, group_size, code_bits)
-    group, byte, plane_bytes = (
-        tl.arange(0, _LANES)[None, :],
-        tl.arange(0, _LANES // 8)[None, :],
-        tl.cdiv(groups, 8),
-    )
+    group = tl.arange(0, _LANES)[None, :]
+    byte = tl.arange(0, _LANES // 8)[None, :]
+    plane_bytes = tl.cdiv(groups, 8)
     keys = tl.zeros((_BLOCKS, _LANES), tl.int32)
     for row in range(group_size):
         i = row * groups + group
@@ -167,9 +165,7 @@ def add(data, size, group_size, levels, code_bits, total, offset, total_size, we
 
 @triton.jit
 def _locate(data, size, group_size, code_bits):
-    """Return the bytes, the first element, the length and the number of groups of each of this
-    program's blocks.
-    """
+    """Return the bytes, first element, length and group count of each of this program's blocks."""
     block = tl.program_id(0) * _BLOCKS + tl.arange(0, _BLOCKS)[:, None]
     first = block * _GROUPS * group_size
     length = tl.minimum(tl.maximum(size - first, 0), group_size * _GROUPS)

@@ -11,8 +11,9 @@ from ._flat import PIECE
 
 
 class ZeroOptimizer(torch.optim.Optimizer):
-    """Runs the steps of a ZeRO-1 or ZeRO-2 optimizer, so that they have hooks, and continue from
-    the model's parameters.
+    """Runs the steps of a ZeRO-1 or ZeRO-2 optimizer.
+
+    The steps then have hooks, and continue from the model's parameters.
 
     DeepSpeed overwrites these in every step with its master weights, which are flattened and
     divided among the ranks.
@@ -54,8 +55,9 @@ class ZeroOptimizer(torch.optim.Optimizer):
 
     @torch.no_grad()
     def _update_masters(self) -> None:
-        """Copy the parameters, but keep the master weights' extra precision, in which small updates
-        accumulate.
+        """Copy the parameters, but keep the master weights' extra precision.
+
+        Small updates accumulate in that precision.
         """
         zero = self._zero
         for masters, partitions, group in zip(
@@ -73,7 +75,7 @@ class ZeroOptimizer(torch.optim.Optimizer):
                     .mul_(torch.finfo(values.dtype).eps)
                     .add_(torch.finfo(values.dtype).tiny)
                 )
-                # That of a rejected update may be huge.
+                # The remainder of a rejected update may be huge.
                 master.add_(remainder.clamp_(-limit, limit))
 
 

@@ -1,6 +1,4 @@
-"""Presents the tensors of a replica as one float32 vector, however they are sharded among its
-ranks.
-"""
+"""Presents a replica's tensors as one float32 vector, however they are sharded among its ranks."""
 
 import bisect
 import itertools
@@ -68,10 +66,8 @@ class _Shard:
             own, given = part(self.local.view(-1), held, common), part(values, span, common)
             own.copy_(given) if stores else given.copy_(own)
             return
-        low, high = (
-            (common.start - held.start) // row_size,
-            -((held.start - common.stop) // row_size),
-        )
+        low = (common.start - held.start) // row_size
+        high = -((held.start - common.stop) // row_size)
         rows = self.local.new_full((high - low, *self.shape[1:]), -0.0)
         block = rows[
             (slice(None), *(slice(indices.start, indices.stop) for indices in self.block[1:]))
@@ -84,13 +80,9 @@ class _Shard:
 
 
 def row_sums(tensor: torch.Tensor, columns: int) -> torch.Tensor:
-    """Return each row's sum over the first few columns that this rank holds, on the tensor's
-    device.
-    """
-    shard, sums = (
-        _Shard(tensor, range(tensor.numel())),
-        _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32),
-    )
+    """Return each row's sum over this rank's first few columns, on the tensor's device."""
+    shard = _Shard(tensor, range(tensor.numel()))
+    sums = _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32)
     sums[shard.block[0].start : shard.block[0].stop] = shard.local.flatten(1)[:, :columns].sum(
         1, dtype=torch.float32
     )

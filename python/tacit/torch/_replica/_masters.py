@@ -20,8 +20,9 @@ def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]
 
 
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a new optimizer of this type, with the same options, is known to create its
-    state in its first step.
+    """Return whether a new optimizer is known to create its state in its first step.
+
+    The new optimizer has the same type and options as this one.
     """
 
     def has_state(group: dict[str, Any], dtype: torch.dtype) -> bool:
@@ -61,9 +62,7 @@ def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
 
 
 def _is_master(candidate: object, parameter: torch.Tensor, extra_bytes: int = 1) -> bool:
-    """Return whether `candidate` is a copy of the parameter whose elements are at least
-    `extra_bytes` wider.
-    """
+    """Return whether `candidate` copies the parameter in elements at least `extra_bytes` wider."""
     return (
         isinstance(candidate, torch.Tensor)
         and candidate.is_floating_point()
@@ -135,8 +134,9 @@ class MasterWeights:
             self._find()
 
     def check_explicit(self) -> None:
-        """Raise ConfigError if an explicit master weight differs from its parameter by more than
-        rounding.
+        """Raise ConfigError if an explicit master weight differs from its parameter.
+
+        Differences due to rounding are allowed.
         """
         if not self._explicit:
             return
@@ -223,10 +223,8 @@ class MasterWeights:
 
     def _find_in_groups(self) -> Tensors:
         optimized = optimized_parameters(self._optimizer)
-        optimized_ids, parameter_ids = (
-            set(map(id, optimized)),
-            set(map(id, self._parameters.values())),
-        )
+        optimized_ids = set(map(id, optimized))
+        parameter_ids = set(map(id, self._parameters.values()))
         candidates = [p for p in optimized if id(p) not in parameter_ids]
         missing = (
             {name: p for name, p in self._parameters.items() if id(p) not in optimized_ids}
@@ -245,9 +243,7 @@ class MasterWeights:
         return matches
 
     def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
-        """Yield the state entries whose key holds a master weight for every parameter that has a
-        state.
-        """
+        """Yield the state entries whose key holds a master weight for every stateful parameter."""
         states = {
             name: self._optimizer.state[p]
             for name, p in parameters.items()

@@ -15,7 +15,7 @@ from ..._errors import Error
 from .._device._group import IDLE_TIMEOUT, close_gloo_connections, destroy
 
 _Result = TypeVar("_Result")
-# For which a rank that exits after an error still serves rank 0, which may be saving the model.
+# How long a rank that exits after an error still serves rank 0, which may be saving the model.
 _LINGER_S = 3
 
 

@@ -205,8 +205,9 @@ class Replica:
             parameter.grad = None
 
     def drop_unused_gradients(self, unused: list[bool]) -> None:
-        """Skip frozen parameters and those that no site has used, since even zeros would apply
-        momentum and weight decay.
+        """Skip frozen parameters and those that no site has used.
+
+        Even zeros would apply momentum and weight decay.
         """
         self.drop_gradients(
             p
@@ -234,8 +235,9 @@ class Replica:
         )
 
     def state_names(self) -> list[str]:
-        """Return the keys of the optimizers' parameter-shaped state, found by stepping copies of
-        them on small tensors.
+        """Return the keys of the optimizers' parameter-shaped state.
+
+        The keys are found by stepping copies of the optimizers on small tensors.
         """
         names: dict[str, None] = {}
         for optimizer, group in (
@@ -251,17 +253,15 @@ class Replica:
             probe.grad = torch.ones_like(probe)
             clone = copy.copy(optimizer)
             vars(clone).pop("step", None)  # a scheduler's wrapper, which would step the original
-            clone.state, clone.param_groups = (
-                collections.defaultdict(dict),
-                [{**group, "params": [probe]}],
-            )
+            clone.state = collections.defaultdict(dict)
+            clone.param_groups = [{**group, "params": [probe]}]
             clone.step()
             names.update(
                 {
                     name: None
                     for name, value in clone.state[probe].items()
                     if isinstance(value, torch.Tensor)
-                    # Not a master weight.
+                    # The value must not be a master weight.
                     and value.shape == probe.shape
                     and not torch.equal(value.to(probe.dtype), probe)
                 }
@@ -346,9 +346,7 @@ class Replica:
         model: torch.nn.Module,
         explicit: Mapping[torch.Tensor, torch.Tensor] | None,
     ) -> MasterWeights:
-        """Return an optimizer's master weights, and add the parameters that it trains outside of
-        the model.
-        """
+        """Return an optimizer's master weights, and add its parameters from outside the model."""
         foreign = {id(p) for other in self.optimizers for p in optimized_parameters(other)}
         foreign -= set(map(id, optimized_parameters(optimizer)))
         own = {name: p for name, p in self.parameters.items() if id(p) not in foreign}
@@ -373,7 +371,7 @@ def largest_lr(optimizer: torch.optim.Optimizer) -> float:
 
 
 def plain_name(name: str) -> str:
-    """Return a parameter's or layer's name without the wrappers that replicas may use differently."""
+    """Return a parameter's or layer's name without wrappers, which may differ among replicas."""
     return re.sub(r"\b(_orig_mod|_checkpoint_wrapped_module)\.", "", name)
 
 

@@ -32,9 +32,7 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def unwrap(model: torch.nn.Module) -> torch.nn.Module:
-    """Return the model without the wrappers of DistributedDataParallel, DeepSpeed and
-    torch.compile.
-    """
+    """Return the model without the wrappers of DDP, DeepSpeed and torch.compile."""
     while type(model).__name__ in ("DistributedDataParallel", "DeepSpeedEngine", "OptimizedModule"):
         model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
     return model

@@ -64,20 +64,16 @@ class DirectDriver(Driver):
         if MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive:
             self.session._set_moment_callback(self._read_moments)
         self._is_updating = False
-        self._steps, self._norms, self._largest_norm, self._skipped, self._skipped_in_a_row = (
-            0,
-            0,
-            0.0,
-            0,
-            0,
-        )
+        self._steps = 0
+        self._norms = 0
+        self._largest_norm = 0.0
+        self._skipped = 0
+        self._skipped_in_a_row = 0
 
     def start(self) -> None:
-        session, saved, launched = (
-            self.session,
-            self._script.state,
-            max(self.session.size, self._script.launch.count),
-        )
+        session = self.session
+        saved = self._script.state
+        launched = max(self.session.size, self._script.launch.count)
         with self._model_bound():
             session.start()
             if session.generation == 1 and self._script.launch.count not in (1, session.size):
@@ -85,16 +81,12 @@ class DirectDriver(Driver):
                     f"the backend has {session.size} ranks, but torch.distributed has "
                     f"{self._script.launch.count}; use backend='torch', or set RANK and WORLD_SIZE"
                 )
-            self._steps, self.batch_size = (
-                session.stats()["steps"],
-                self._script.batch_size * max(launched, session.size),
-            )
+            self._steps = session.stats()["steps"]
+            self.batch_size = self._script.batch_size * max(launched, session.size)
             # A joining rank has the others' state.
             if "session" in saved and session.generation == 1:
-                shared, self._steps = (
-                    Snapshot(self._replica.synchronized_tensors(), None),
-                    saved["session_steps"],
-                )
+                shared = Snapshot(self._replica.synchronized_tensors(), None)
+                self._steps = saved["session_steps"]
                 if (
                     _binder.load_state(session, saved["session"])
                     and session.gradient_mode != GradientMode.ONLY
@@ -193,14 +185,12 @@ class DirectDriver(Driver):
             and norm > _SPIKE_RATIO * self._largest_norm
         )
         if math.isfinite(norm) and not (is_spike and self._script.options.guard):
-            self._largest_norm, self._norms = (
-                max(self._largest_norm, norm),
-                self._norms + (norm > 0),
-            )
+            self._largest_norm = max(self._largest_norm, norm)
+            self._norms = self._norms + (norm > 0)
             self.session.fingerprint_batch(norm or math.nan)
             self._skipped_in_a_row = 0
             return True
-        # So that a lasting change is soon accepted.
+        # Raise the limit, so that a lasting change is soon accepted.
         self._largest_norm *= 10 if math.isfinite(norm) else 1
         self._skipped, self._skipped_in_a_row = self._skipped + 1, self._skipped_in_a_row + 1
         if self._skipped_in_a_row == _MAX_SKIPPED_IN_A_ROW:
@@ -231,8 +221,9 @@ class DirectDriver(Driver):
 
     @contextlib.contextmanager
     def _model_bound(self) -> Iterator[None]:
-        """Surround a call of the session: bind tensors that the script has moved, and afterwards
-        apply the master weights.
+        """Surround a call of the session.
+
+        Bind tensors that the script has moved, and afterwards apply the master weights.
         """
         for role, tensors in {
             Role.PARAMETERS: self._replica.weights(),

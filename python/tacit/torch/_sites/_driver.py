@@ -101,8 +101,9 @@ class Driver(abc.ABC):
         raise NotImplementedError
 
     def gather(self, topic: str, value: Any) -> list[Any]:
-        """Return the JSON values of the sites that divide the batch and make this call at this
-        step, the leader's first.
+        """Return the JSON values of the sites that divide the batch, the leader's first.
+
+        Only sites that make this call at this step are included.
         """
         return [value]
 

@@ -175,8 +175,9 @@ class EmptySteps:
 
 
 class CollectiveCounter:
-    """A step hook that warns if the script uses the default process group, which spans all sites,
-    in each of some early steps.
+    """A step hook that warns if the script uses the default process group, which spans all sites.
+
+    It warns only if the group is used in each of some early steps.
     """
 
     def __init__(self) -> None:
@@ -198,7 +199,7 @@ class CollectiveCounter:
 
 
 def once_per_step(hook: Callable[..., Any]) -> Any:
-    """Wrap a step hook, which PyTorch would run a second time if a subclass calls `super().step()`."""
+    """Wrap a step hook, which PyTorch would run twice if a subclass calls `super().step()`."""
 
     def outermost(optimizer: torch.optim.Optimizer, *arguments: object) -> Any:
         frames = (

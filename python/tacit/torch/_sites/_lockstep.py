@@ -1,5 +1,6 @@
-"""The pacing of sites that take their steps together, as gossip, gradient averaging and adaptive
-periods require.
+"""The pacing of sites that take their steps together.
+
+Gossip, gradient averaging and adaptive periods require it.
 """
 
 import dataclasses

@@ -24,7 +24,7 @@ class Snapshot:
     """
 
     def __init__(self, tensors: list[torch.Tensor], ranks: Ranks | None) -> None:
-        # Tensor, index, only holder, value.
+        # Each entry has a tensor, an index, the only holder and the value.
         self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []
         loads = [0] * (ranks.size if ranks else 1)
         for tensor in tensors:
@@ -81,12 +81,10 @@ class SiteModel:
         samples: int,
         state_location: str | None,
     ) -> None:
-        self._model, self._replica, self._parameters, self._ranks = (
-            replica.module,
-            replica,
-            replica.parameters,
-            ranks,
-        )
+        self._model = replica.module
+        self._replica = replica
+        self._parameters = replica.parameters
+        self._ranks = ranks
         _check_layout(self._model, ranks)
         self._padding = Padding(self._parameters if MethodFlag.LOOKAHEAD in method else {})
         self.shapes = {name: p.shape for name, p in self._padding.insert(self._parameters).items()}

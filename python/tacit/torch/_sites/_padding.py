@@ -13,8 +13,9 @@ _MAX_FRACTION = 0.01  # of the model that all gaps add
 
 
 class Padding:
-    """Gaps of zeros on both sides of each tiny tensor, which give it a block of the codec to itself
-    if the model is large.
+    """Gaps of zeros on both sides of each tiny tensor.
+
+    They give the tensor a block of the codec to itself if the model is large.
 
     Learned scalars and gates affect a whole layer, and often have their own learning rates. The
     elements of a block share one scale, so next to a matrix they would move in steps of its size,

@@ -11,8 +11,7 @@ _DELIVERY_S, _GRACE_S = 18, 20  # torchrun, Slurm and Kubernetes send SIGKILL af
 
 
 class Preemption:
-    """Sets `deadline_s` for the last round at the first SIGTERM, unless the script has a handler of
-    its own.
+    """Sets `deadline_s` for the last round at the first SIGTERM, unless the script handles it.
 
     Args:
         leave: Called on another thread if the script has not reacted in time, before the process is

@@ -62,10 +62,8 @@ class ShardedState(State):
         row_moments: Callable[[Iterable[int]], torch.Tensor],
     ) -> None:
         super().__init__(ranks, samples)
-        self._row_moments, self._device = (
-            row_moments,
-            model.device if on_device else torch.device("cpu"),
-        )
+        self._row_moments = row_moments
+        self._device = model.device if on_device else torch.device("cpu")
         # The script's stream may be waiting for a collective, which must not hold up the
         # background.
         self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
@@ -400,8 +398,9 @@ class ShardedState(State):
     def _staged_parts(
         self, span: range, values: torch.Tensor | None
     ) -> Iterator[tuple[int, range, torch.Tensor]]:
-        """Yield each owner's part of a range, and its place in host memory, which is within
-        `values` on rank 0.
+        """Yield each owner's part of a range, and its place in host memory.
+
+        On rank 0, that place is within `values`.
         """
         values = (
             torch.empty(len(span), dtype=torch.float32, device="cpu") if values is None else values

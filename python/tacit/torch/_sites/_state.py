@@ -1,6 +1,4 @@
-"""What a site keeps of the job's model, and the form of that state for methods that send dense
-vectors.
-"""
+"""What a site keeps of the job's model, and its form for methods that send dense vectors."""
 
 import abc
 import dataclasses

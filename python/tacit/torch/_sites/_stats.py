@@ -7,8 +7,9 @@ from typing import Any
 def job_stats(
     status: Mapping[str, Any], report: Mapping[str, Any], job_speed: float
 ) -> dict[str, float]:
-    """Return `Site.stats` from the job's status, this site's latest report and the job's samples
-    per second.
+    """Return `Site.stats` from the job's status and samples per second, and this site's report.
+
+    The report is the site's latest.
     """
     members = [site for site in status.get("sites", ()) if site["is_member"]]
     own: Mapping[str, Any] = next((site for site in members if site["rank"] == status["rank"]), {})
@@ -36,7 +37,7 @@ def plan_stats(
     """Return the plan of `auto`, and the speedup that it predicts."""
     if not (plan.get("bits") and stats["site_samples_per_s"]):
         return {}
-    # As in `tacit plan`.
+    # This is the same estimate as in `tacit plan`.
     sample_ratio = plan["step_ratio"] * (1 if divides_batch else stats["sites"] ** (1 / 3))
     return {
         "period": plan["period"],

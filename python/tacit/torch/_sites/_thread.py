@@ -1,5 +1,6 @@
-"""The thread that takes part in a job's rounds on behalf of a site, so that the site's training
-never waits for the network.
+"""The thread that takes part in a job's rounds on behalf of a site.
+
+The site's training therefore never waits for the network.
 
 In each step of its session, the thread *offers* the site's state to the training thread, which may
 add its own change and take the other sites'. If the training thread does not arrive in time, the
@@ -72,8 +73,9 @@ class Settings:
 
 
 class _TimeoutClock:
-    """A clock for timeouts that stands still during a transfer, and runs more slowly if that is
-    below the minimum rate.
+    """A clock for timeouts that stands still during a transfer.
+
+    If the transfer is below the minimum rate, the clock only runs more slowly.
     """
 
     def __init__(self) -> None:
@@ -123,18 +125,18 @@ class SiteThread:
         self._is_claimed = self._is_waiting = False  # by the training thread
         self._needs_steps = False  # the offer has no `gives` without them
         self._is_outdated = False  # unsent steps had the learning rate of a much earlier step
-        # Of the session, and as of the last offer that was served.
+        # The size of the session, now and as of the last offer that was served.
         self._size = self._served_size = settings.min_sites
         self._pending = Offer()  # becomes part of the next offer
         self._wants_next_step = self._is_finishing = self._has_ended = self._is_closing = False
         self._error: BaseException | None = None
         self._step_times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
-        # Last step of the script and of the session.
+        # The times of the last step of the script and of the session.
         self._stepped_s = self._active_s = self._started_s = time.monotonic()
-        # In samples per second.
+        # Speeds are in samples per second.
         self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
         self._steps = self._own_samples = self._empty_rounds = 0
-        # Of a leaving site: `samples` before each round that left no unsent steps.
+        # A leaving site records `samples` before each round that left no unsent steps.
         self._last_rounds: list[int] | None = None
         self._first_step = self._started_s, self.samples  # its start, and the job's samples then
         self._overhead_s = self._exchange_s = self._kernel_s = self._offered_s = self._polled_s = (
@@ -270,10 +272,8 @@ class SiteThread:
             if self._offer is not None and self._needs_steps and not self.unsent.count:
                 self._offer = dataclasses.replace(self._offer, gives=False)
             if self._offer is not None and self._is_outdated:
-                self._offer, self._is_outdated = (
-                    dataclasses.replace(self._offer, gives=False, discards=True),
-                    False,
-                )
+                self._offer = dataclasses.replace(self._offer, gives=False, discards=True)
+                self._is_outdated = False
             return self._offer
 
     def release(self, overhead_s: float) -> None:
@@ -289,9 +289,7 @@ class SiteThread:
             self._changed.notify_all()
 
     def hurry(self) -> None:
-        """End the pause between the rounds of a site on its own, and let `await_step` wait for the
-        current step.
-        """
+        """End a lone site's pause between rounds; let `await_step` wait for the current step."""
         with self._changed:
             self._wants_next_step = True
             self._changed.notify_all()
@@ -333,7 +331,10 @@ class SiteThread:
 
     def describe_job(self) -> str:
         if self._settings.is_complete:
-            return f"job {self.status['job_name']} has already finished at sample {self.samples}; to continue it, increase `steps`"
+            return (
+                f"job {self.status['job_name']} has already finished at sample {self.samples}; "
+                "to continue it, increase `steps`"
+            )
         own = next(site for site in self.status["sites"] if site["rank"] == self.status["rank"])
         others = [name for name in self.site_names() if name != own["name"]]
         action = f"has joined {', '.join(others)} in" if others else "has started"
@@ -510,8 +511,10 @@ class SiteThread:
         self._after_step(generation, has_stepped=False)
 
     def _run_pass(self, source: Pass) -> None:
-        """Run a pass of the session: on the training threads if it sends and they arrive with work,
-        and otherwise here.
+        """Run a pass of the session.
+
+        The pass runs on the training threads if it sends and they arrive with work, and otherwise
+        here.
         """
         assert isinstance(self._state, ShardedState)
         self._state.next_send = source

@@ -32,21 +32,21 @@ _ordinals = itertools.count()
 
 
 class ThreadedDriver(Driver):
-    """Serves the offers of rank 0's `SiteThread`, so that rounds and joins continue while the
-    script is busy.
+    """Serves the offers of rank 0's `SiteThread`.
+
+    Rounds and joins therefore continue while the script is busy.
     """
 
     def __init__(self, script: Script) -> None:
         self._script, self._replica, options = script, script.replica, script.options
         if options.output_dir or options.log_every:
             raise ConfigError(
-                'output_dir and log_every need a backend, such as backend="tcp"; see also `tacit status`'
+                'output_dir and log_every need a backend, such as backend="tcp"; '
+                "see also `tacit status`"
             )
-        self._world, self._ranks, self._shares_launcher = (
-            script.launch.world,
-            script.launch.ranks,
-            script.launch.count > 1,
-        )
+        self._world = script.launch.world
+        self._ranks = script.launch.ranks
+        self._shares_launcher = script.launch.count > 1
         self.batch_size = script.batch_size * self._world.size
         self._job, samples = self._identify_job(options.job_name, options.join, script.state)
         self._method = method_flags(script.method)
@@ -93,7 +93,10 @@ class ThreadedDriver(Driver):
         if self.is_finished:
             return
         if thread is not None:
-            length = f"{steps:,} steps of {self.batch_size} samples, {steps * self.batch_size:,} in total"
+            length = (
+                f"{steps:,} steps of {self.batch_size} samples, "
+                f"{steps * self.batch_size:,} in total"
+            )
             inform(
                 "the job keeps the script's "
                 f"{length if steps else f'batch of {self.batch_size} samples'}"
@@ -256,8 +259,9 @@ class ThreadedDriver(Driver):
     def _identify_job(
         self, name: str, join: str, state: Mapping[str, Any]
     ) -> tuple[dict[str, Any], int]:
-        """Return the backend's arguments that select the job, and the samples that the model has
-        been trained on in that job.
+        """Return the backend's arguments that select the job, and a sample count.
+
+        The count is of the samples that the model has been trained on in that job.
         """
         saved_name, samples = state.get("job_name", ""), int(state["samples"])
         arguments = {
@@ -273,7 +277,10 @@ class ThreadedDriver(Driver):
                 "load only those"
             )
         elif samples and join and not saved_name:
-            problem = f"was not saved by a site, so its weights are replaced with those of the job at {join}"
+            problem = (
+                "was not saved by a site, so its weights are replaced with those of "
+                f"the job at {join}"
+            )
         else:
             return arguments, samples
         if self._ranks.rank == 0:
@@ -311,7 +318,7 @@ class ThreadedDriver(Driver):
                 return result
 
     def _await_round(self, only_rank_0: bool) -> None:
-        """Let the round in flight reach the shared model, unless the site is paused or has failed."""
+        """Let the round in flight reach the shared model, unless the site has paused or failed."""
 
         def poll() -> bool:
             assert self._thread is not None
@@ -364,10 +371,8 @@ class ThreadedDriver(Driver):
         thread.waited_s += time.monotonic() - before if self._is_open else 0
         obstacle = thread.obstacle()
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
-            self._unobstructed_s, self._deadline_s = (
-                time.monotonic(),
-                thread.clock.now() + self._script.options.timeout_s,
-            )
+            self._unobstructed_s = time.monotonic()
+            self._deadline_s = thread.clock.now() + self._script.options.timeout_s
         if (
             obstacle
             and time.monotonic() > self._unobstructed_s + 2
@@ -421,7 +426,7 @@ class ThreadedDriver(Driver):
             return self.progress.samples
         if MethodFlag.LOCKSTEP in self._method or (offer is not None and offer.discards):
             return thread.samples
-        # Omits the current round.
+        # This count omits the current round.
         return max(self.progress.samples, thread.samples + thread.unsent.samples)
 
     def _serve(self, offer: Offer) -> None:

@@ -262,7 +262,7 @@ long long tacit_total_samples(const tacit_session* session);
  * or after TACIT_STEP_NEW_SHARED_MODEL. A session that has failed no longer has the model, so keep a recent
  * copy. Returns a tacit_status. */
 int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
-/* Publishes `report`, which is JSON of at most 4096 bytes, to the other sites. Stores the job's status in
+/* Publishes `report`, which is JSON of at most 16 KiB, to the other sites. Stores the job's status in
  * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
  * Does not wait for the network. The status also has an "advice" on this site's pace, share of the data and
  * pauses; see docs/reference/file-formats.md. Returns a tacit_status. */

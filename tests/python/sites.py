@@ -37,6 +37,7 @@ def train(
     batch_norm=False,
     one_cycle=True,
     record_every=5,
+    lr=0.003,
     **options,
 ):
     """Train as one site until the job is finished or the file `stop` exists.
@@ -95,9 +96,9 @@ def train(
         from torch.distributed.fsdp import fully_shard
 
         fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
-    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.003)
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr)
     cycle = one_cycle and options.get("steps")
-    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.003, cycle) if cycle else None
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, cycle) if cycle else None
     site = tacit.torch.Site(
         trained,
         optimizer,
@@ -528,6 +529,20 @@ class Cluster:
         )
         self.check_shared_models()
         return results
+
+    def results(self, *sites, seconds=300):
+        """Wait for sites, which must all succeed, and return the result of each one's rank 0."""
+
+        def has_failed():
+            return any(process.poll() for site in sites for process in site.processes)
+
+        wait_until(
+            lambda: has_failed() or not any(site.is_running() for site in sites),
+            seconds,
+            self.describe,
+        )
+        assert not has_failed(), self.describe()
+        return [site.result()[0] for site in sites]
 
     def check_shared_models(self):
         """Check that sites which have seen the same samples in the same generation have the same

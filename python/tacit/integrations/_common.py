@@ -7,7 +7,8 @@ from typing import Any
 import torch
 
 from .._errors import warn
-from ..torch._sites._data import UnshardableError
+from ..torch._sites._data import Framework
+from ..torch._sites._loaders import find_data_loader
 from ..torch._sites._site import Site, plain_optimizers
 
 
@@ -27,26 +28,19 @@ class Wrapper:
             self._attributes[self._name] = self._previous
 
 
-def shard_or_warn(site: Site, loader: Any, seed: int = 0, skips: bool = False) -> bool:
-    """Shard a framework's loader if that is possible, and return whether it is.
-
-    For `skips`, see `Data.shard_loader`.
-    """
-    if site._launch.count > 1:  # the framework has divided it among all ranks
-        return False
-    try:
-        if not isinstance(loader, torch.utils.data.DataLoader):
-            raise UnshardableError(
-                "it is not a DataLoader; give each site its own data or random seed instead"
+def shard_or_warn(site: Site, loader: Any, framework: Framework) -> bool:
+    """Shard a framework's loader if that is possible, and return whether it has changed."""
+    if not isinstance(loader, torch.utils.data.DataLoader) and find_data_loader(loader) is None:
+        if site._ranks.rank == 0 and site._launch.count == 1:
+            warn(
+                "the dataset is not divided among the sites, because it is not a DataLoader; give "
+                "each site its own data or random seed instead"
             )
-        site._check_stepped()
-        site._data.shard_loader(loader, seed, skips)
-        site._catch_up()
-        return True
-    except UnshardableError as error:
-        if site._ranks.rank == 0:
-            warn(f"the dataset is not divided among the sites: {error}")
         return False
+    site._check_stepped()
+    has_changed = site._data.shard_loader(loader, framework)
+    site._catch_up()
+    return has_changed
 
 
 def site_saved_with_optimizer(
@@ -69,17 +63,15 @@ def site_saved_with_optimizer(
 
 
 def check_step_counter(site: Site, step: int) -> None:
-    """Warn if a framework has resumed at a step that would make it stop well before the job is
-    finished.
-    """
+    """Warn if a framework has resumed at a step from which it stops much too early."""
     if (
         site._steps
         and site._ranks.rank == 0
-        and min(step, site._steps) > site.step + 0.05 * site._steps
+        and min(step, site._steps) > site._job_step + 0.05 * site._steps
     ):
         warn(
             f"the trainer resumes at step {step} of {site._steps}, but the job is at step "
-            f"{site.step}, so this site may stop before the job is finished; use the total batch "
+            f"{site._job_step}, so this site may stop before the job is finished; use the total batch "
             "size of the site that wrote the checkpoint"
         )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import json
 import os
 import pathlib
@@ -12,13 +11,13 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.data_loader import SkipBatchSampler
 from accelerate.scheduler import AcceleratedScheduler
 
 from .._errors import ConfigError
 from ..torch import Site
-from ..torch._sites._batches import CommonOrder, Selection
-from ..torch._sites._sampler import SiteSampler
+from ..torch._sites._batches import Selection
+from ..torch._sites._data import Framework
+from ..torch._sites._loaders import set_class
 from ._common import Wrapper, shard_or_warn, site_saved_with_optimizer
 
 _STATE_FILE = "tacit.json"
@@ -49,7 +48,7 @@ def prepare_site(
         model: The prepared model.
         optimizer: The prepared optimizer.
         loader: The prepared training DataLoader.
-        scheduler: The prepared scheduler, which then follows the progress of all sites.
+        scheduler: The prepared scheduler, which the site advances for any steps that it misses.
         resume_from: A directory from `accelerator.save_state`, which is loaded first. Without FSDP
             or DeepSpeed, the script may instead call `accelerator.load_state` before this function.
         **options: Arguments of `tacit.torch.Site`.
@@ -94,9 +93,8 @@ def prepare_site(
         and accelerator.distributed_type != "DEEPSPEED"
         and hasattr(loader, "end_of_dataloader")
     )
-    shard_or_warn(site, loader, skips=skips)
-    # The script may have imported `skip_first_batches` by name.
-    SkipBatchSampler.__iter__ = _rest_of_epoch
+    framework = Framework(accelerator.gradient_accumulation_steps, selects_micro_batches=skips)
+    shard_or_warn(site, loader, framework)
     if skips and site._data.selection:
         _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
@@ -131,21 +129,21 @@ def prepare_site(
 
 
 class _DividedSteps:
-    """Makes a prepared loader yield only this site's micro-batches, and the accelerator accumulate
-    as many, until `remove`.
+    """Makes a prepared loader yield only this site's micro-batches, until `remove`.
+
+    The accelerator accumulates as many.
     """
 
     def __init__(
         self, accelerator: Accelerator, site: Site, loader: Any, selection: Selection
     ) -> None:
-        self._accelerator, self._loader, self._selection, self._omissions = (
-            accelerator,
-            loader,
-            selection,
-            site._data.omissions,
-        )
-        self._class, self._count = type(loader), accelerator.gradient_accumulation_steps
-        _set_class(
+        self._accelerator = accelerator
+        self._loader = loader
+        self._selection = selection
+        self._omissions = site._data.omissions
+        self._class = type(loader)
+        self._count = accelerator.gradient_accumulation_steps
+        set_class(
             loader,
             type(
                 self._class.__name__, (self._class,), {"__iter__": lambda own: self._batches(own)}
@@ -153,7 +151,8 @@ class _DividedSteps:
         )
         self._omissions.update(
             accumulation="the script must accumulate its gradients with accelerator.accumulate()",
-            batches="the script must iterate over the loader, or over accelerator.skip_first_batches(loader)",
+            batches="the script must iterate over the loader, or over "
+            "accelerator.skip_first_batches(loader)",
         )
         site._hooks += [
             self,
@@ -162,7 +161,7 @@ class _DividedSteps:
         ]
 
     def remove(self) -> None:
-        _set_class(self._loader, self._class)
+        set_class(self._loader, self._class)
         self._accelerator.gradient_accumulation_steps = self._count
 
     def _accumulate(self, original: Any, *models: Any) -> Any:
@@ -172,7 +171,7 @@ class _DividedSteps:
     def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0) -> Any:
         if dataloader is not self._loader:
             return original(dataloader, num_batches)
-        _set_class(
+        set_class(
             rest := original(dataloader, num_batches - num_batches % self._count), type(dataloader)
         )
         return rest
@@ -192,25 +191,10 @@ class _DividedSteps:
             step = []
 
 
-def _rest_of_epoch(self: SkipBatchSampler) -> Iterator[list[int]]:
-    """A site's sampler already starts at the job's position, so the rest of an epoch consists of
-    its first batches.
-    """
-    inner = getattr(self.batch_sampler, "batch_sampler", self.batch_sampler)
-    if isinstance(getattr(inner, "sampler", None), (CommonOrder, SiteSampler)):
-        return itertools.islice(self.batch_sampler, max(0, self.total_length - self.skip_batches))
-    return itertools.islice(self.batch_sampler, self.skip_batches, None)
-
-
 def _has_stepped(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> bool:
     if hasattr(model, "global_steps"):  # DeepSpeed
         return bool(model.global_steps)
     return any(state.get("step", 1) > 0 for state in optimizer.state.values() if state)
-
-
-def _set_class(loader: Any, new: type) -> None:
-    # A prepared loader hides this attribute behind a property.
-    vars(object)["__class__"].__set__(loader, new)
 
 
 def _unwrap(scheduler: Any, accelerator: Accelerator) -> Any:

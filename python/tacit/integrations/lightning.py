@@ -18,6 +18,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from .._errors import ConfigError, warn
 from ..torch import Site
 from ..torch._sites._batches import Selection
+from ..torch._sites._data import Framework
+from ..torch._sites._passes import Passes
 from ..torch._sites._schedulers import advance
 from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn
 
@@ -25,8 +27,10 @@ from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_o
 if "lightning.pytorch" not in sys.modules and (
     "pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")
 ):
+    from lightning_fabric.utilities.data import _set_sampler_epoch
     from pytorch_lightning import Callback, LightningModule, Trainer
 else:
+    from lightning.fabric.utilities.data import _set_sampler_epoch
     from lightning.pytorch import Callback, LightningModule, Trainer
 
 
@@ -102,7 +106,7 @@ class SiteCallback(Callback):
             vars(trainer)["callbacks"], key=lambda callback: hasattr(callback, "monitor")
         )
         self.on_train_epoch_start(trainer, pl_module)  # not called for a resumed epoch
-        if self.site._driver.progress.skipped.steps and math.isfinite(trainer.num_training_batches):
+        if self.site._driver.progress.skipped_steps and math.isfinite(trainer.num_training_batches):
             _start_epoch(
                 trainer,
                 self.site.step
@@ -128,15 +132,16 @@ class SiteCallback(Callback):
         skips = self._steps is not None or (
             trainer.accumulate_grad_batches > 1 and not takes_iterator
         )
-        if self._loader is not previous and shard_or_warn(self.site, self._loader, skips=skips):
-            iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched with the old sampler
+        framework = Framework(trainer.accumulate_grad_batches, skips, counts_steps=True)
+        if self._loader is not previous and shard_or_warn(self.site, self._loader, framework):
+            iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched whole batches
             if skips and self.site._data.selection and not self._steps:
                 self._steps = _DividedSteps(trainer, self.site, self.site._data.selection)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """Record the first batches, because `training_step` need not call the module's `forward`."""
+        """Record the first batches, because `training_step` need not call `forward`."""
         assert self.site is not None
         self.site._fingerprint(pl_module, (batch,), {})
 
@@ -155,9 +160,9 @@ class SiteCallback(Callback):
         if self.site._data.selection and not (
             self.site.finished or trainer.fit_loop._should_accumulate()
         ):
-            previous, self._skipped = self._skipped, self.site._driver.progress.skipped.steps
+            previous, self._skipped = self._skipped, self.site._driver.progress.skipped_steps
             if self._skipped > previous:
-                _skip_steps(trainer, self._skipped - previous)
+                _skip_steps(trainer, self._skipped - previous, self.site._data.sources[0])
             # GradScaler has skipped the optimizer.
             if trainer.global_step == self.site.step + 1 and len(trainer.optimizers) == 1:
                 self.site._count_step()
@@ -184,9 +189,7 @@ class SiteCallback(Callback):
             )
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Agree on the metrics that select checkpoints or stop training, and return to this site's
-        own model.
-        """
+        """Agree on the metrics that callbacks monitor, and return to this site's own model."""
         if self.site is not None and self.site._data.selection and not self.site.finished:
             for name in sorted(_monitored(trainer) & trainer.callback_metrics.keys()):
                 metric = trainer.callback_metrics[name]
@@ -284,14 +287,9 @@ class _DividedSteps:
             zero_grad()
 
     def _fetch_step(self, fetcher: Any) -> list[Any]:
-        accumulation, done = (
-            self._trainer.accumulate_grad_batches,
-            self._loop.batch_progress.current.ready,
-        )
+        accumulation = self._trainer.accumulate_grad_batches
+        done = self._loop.batch_progress.current.ready
         count = min(accumulation - done % accumulation, self._trainer.num_training_batches - done)
-        # The Trainer has resumed within a step, but its loader has not.
-        for _ in range(done % accumulation if count > 0 else 0):
-            next(fetcher.iterator)
         # iter(fetcher) would restart it.
         batches = list(itertools.islice(iter(fetcher.__next__, None), max(0, count)))
         if not batches:
@@ -317,15 +315,11 @@ def _monitored(trainer: Any) -> set[str]:
     }
 
 
-def _skip_steps(trainer: Any, steps: int) -> None:
-    """Advance the Trainer's counters at the end of a step, as if it had also taken those that this
-    site has missed.
-    """
-    loop, fetcher, length = (
-        trainer.fit_loop.epoch_loop,
-        trainer.fit_loop._data_fetcher,
-        trainer.num_training_batches,
-    )
+def _skip_steps(trainer: Any, steps: int, passes: Passes) -> None:
+    """At the end of a step, advance the Trainer's counters and its loader by some missed steps."""
+    loop = trainer.fit_loop.epoch_loop
+    fetcher = trainer.fit_loop._data_fetcher
+    length = trainer.num_training_batches
     for progress in (
         loop.automatic_optimization.optim_progress.optimizer.step,
         loop.manual_optimization.optim_step_progress,
@@ -335,15 +329,21 @@ def _skip_steps(trainer: Any, steps: int) -> None:
     accumulation, done = trainer.accumulate_grad_batches, loop.batch_progress.current.ready
     if math.isinf(length):
         loop.batch_progress.increment_by(steps * accumulation, fetcher.done)
+        passes.skip(steps * accumulation)
         return
     epochs, step = divmod(
         math.ceil(done / accumulation) + steps - 1, math.ceil(length / accumulation)
     )
     batches = min((step + 1) * accumulation, length)
-    trainer.fit_loop.epoch_progress.increment_by(epochs)
+    for _ in range(epochs):  # a sampler's order may depend on all of its earlier epochs
+        passes.skip(length)
+        next(fetcher.iterator, None)
+        trainer.fit_loop.epoch_progress.increment_by(1)
+        _set_sampler_epoch(trainer.train_dataloader, trainer.current_epoch)
+        iter(fetcher)
+    passes.skip(batches if epochs else batches - done)
     loop.batch_progress.increment_by(batches - done, batches == length)
     loop.batch_progress.total.increment_by(epochs * length)
-    iter(fetcher)
     fetcher.fetched, fetcher.done = batches, batches == length
     _start_epoch(trainer, trainer.current_epoch + fetcher.done)
 

@@ -18,7 +18,8 @@ from transformers.trainer_callback import ExportableState
 from .._errors import ConfigError, warn
 from ..torch import Site
 from ..torch._replica._shards import uncopied
-from ..torch._sites._batches import Selection, micro_batch_size, split_micro_batches
+from ..torch._sites._batches import Selection
+from ..torch._sites._data import Framework
 from ._common import (
     Wrapper,
     check_best_checkpoint,
@@ -32,7 +33,8 @@ class SiteCallback(TrainerCallback, ExportableState):
     """Makes a Trainer one site of a job.
 
     ```python
-    trainer = Trainer(model, arguments, train_dataset=dataset, callbacks=[SiteCallback(join="first.example.org")])
+    callback = SiteCallback(join="first.example.org")
+    trainer = Trainer(model, arguments, train_dataset=dataset, callbacks=[callback])
     ```
 
     The sites divide each batch, and take the steps that `arguments` specifies. Evaluations and
@@ -81,11 +83,9 @@ class SiteCallback(TrainerCallback, ExportableState):
             if state.global_step > 0
             else None
         )
+        self._steps = None
+        self._metric = "eval_" + (args.metric_for_best_model or "").removeprefix("eval_")
         # The state's batch size may be that of the site that wrote the checkpoint.
-        self._steps, self._metric = (
-            None,
-            "eval_" + (args.metric_for_best_model or "").removeprefix("eval_"),
-        )
         size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
         batch_size = size * args.gradient_accumulation_steps
         resumed = (saved or {}).get("site") or {
@@ -108,15 +108,11 @@ class SiteCallback(TrainerCallback, ExportableState):
             )
         trainer, loader = _calling_trainer(), objects["train_dataloader"]
         self.site._hooks.append(Wrapper(trainer, "log", self._log))
-        if selection := _divide(self.site, args, micro_batch_size(loader)):
-            split_micro_batches(loader, selection)
+        shard_or_warn(self.site, loader, _framework(args))
+        if selection := self.site._data.selection:
             self._steps = _DividedSteps(trainer, self.site, selection, loader)
-            return
-        check_step_counter(self.site, state.global_step)
-        if shard_or_warn(
-            self.site, loader, args.seed if args.data_seed is None else args.data_seed
-        ):
-            args.ignore_data_skip = True  # the sampler already starts at the job's position
+        else:
+            check_step_counter(self.site, state.global_step)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
@@ -127,9 +123,7 @@ class SiteCallback(TrainerCallback, ExportableState):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        """Stop when the job is finished, and switch to the shared model if the Trainer is about to
-        evaluate or save.
-        """
+        """Stop when the job is finished, and load the shared model to evaluate or save."""
         assert self.site is not None
         if self._steps and not self._steps.follow_job(state, control):
             return
@@ -156,9 +150,7 @@ class SiteCallback(TrainerCallback, ExportableState):
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
-        """End at the Trainer's summary, because `load_best_model_at_end` loads weights before
-        `on_train_end`.
-        """
+        """End at the Trainer's summary, before `load_best_model_at_end` loads weights."""
         if "train_runtime" in objects["logs"]:
             self.on_train_end(args, state, control)
 
@@ -195,9 +187,7 @@ class SiteCallback(TrainerCallback, ExportableState):
 
 
 class _DividedSteps:
-    """Makes a Trainer compute only this site's micro-batches, and pass over the steps that the job
-    has taken without it.
-    """
+    """Makes a Trainer compute only this site's micro-batches, and pass over missed steps."""
 
     def __init__(self, trainer: Trainer, site: Site, selection: Selection, loader: Any) -> None:
         self._trainer, self._site, self._selection = trainer, site, selection
@@ -257,6 +247,7 @@ class _DividedSteps:
             self._site.step, trainer.state.max_steps - 1
         )
         if self._is_catching_up:
+            self._site._data.sources[0].count_step()
             trainer.state.global_step += 1
             trainer._globalstep_last_logged += 1  # the divisor of the logged loss
             # GRPO's completions, and its position among them.
@@ -280,17 +271,13 @@ class _DividedSteps:
         return torch.zeros((), device=self._trainer.args.device)
 
 
-def _divide(site: Site, args: Any, size: int) -> Selection | None:
-    """The loader of GRPO yields the groups of a whole generation, which the trainer later cuts into
-    equal micro-batches.
-    """
-    generates = hasattr(args, "steps_per_generation")
-    group_size = math.lcm(args.num_generations, args.steps_per_generation) if generates else 1
-    selection = site._data.divide(
-        0 if size % group_size else size, may_skip=not generates, group_size=group_size
-    )
-    site._catch_up()
-    return selection
+def _framework(args: Any) -> Framework:
+    micro_batches = args.gradient_accumulation_steps
+    if not hasattr(args, "steps_per_generation"):
+        return Framework(micro_batches, selects_micro_batches=True, counts_steps=True)
+    # GRPO loads the groups of a whole generation, and later cuts them into equal micro-batches.
+    group_size = math.lcm(args.num_generations, args.steps_per_generation)
+    return Framework(micro_batches, counts_steps=True, group_size=group_size)
 
 
 def _calling_trainer() -> Trainer:

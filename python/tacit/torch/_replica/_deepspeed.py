@@ -39,6 +39,11 @@ class ZeroOptimizer(torch.optim.Optimizer):
         owner = getattr(optimizer.step, "__self__", None)
         return owner if isinstance(owner, ZeroOptimizer) else ZeroOptimizer(optimizer)
 
+    @property
+    def wrapped(self) -> Any:
+        """The optimizer that DeepSpeed steps."""
+        return self._zero.optimizer
+
     def step(self, closure: Any = None) -> Any:
         self._update_masters()
         self._step(closure)

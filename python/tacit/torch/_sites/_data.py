@@ -1,229 +1,359 @@
-"""Decides how a site's data is divided, and applies that to the script's loader, iterator or batch
-function.
-"""
+"""Decides how a script's data is divided among the sites."""
 
-import functools
+import contextlib
 import itertools
-from collections.abc import Iterator
-from typing import Any
+import math
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
-from torch.utils.data import DataLoader, SequentialSampler
+import torch
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from ..._errors import ConfigError, inform, warn
-from . import _batches
-from ._batches import Selection
-from ._division import Batch
+from . import _loaders
+from ._batches import Selection, Share
+from ._division import Batch, Portion
 from ._driver import Driver, Script
-from ._sampler import Share, SiteSampler, find_batch_sampler
+from ._loaders import Distribution, Source
+from ._passes import Passes, Position
+from ._random import RandomStreams
+from ._reports import Epoch
 
 
-class UnshardableError(ConfigError):
-    """The data cannot be divided, but the site can still train."""
+class Framework(NamedTuple):
+    """The parts of the division that a framework's integration carries out itself."""
+
+    micro_batches: int = 1  # per step
+    selects_micro_batches: bool = False
+    counts_steps: bool = False  # it relies on the loader's length, and skips missed steps
+    group_size: int = 1  # the consecutive samples that it needs together
 
 
 class Data:
     """A site's training data. All ranks of the site call each method together.
+
+    Args:
+        script: The site's arguments.
+        driver: The site's driver, which has joined the job.
+        step: The step at which the script resumes.
+        position: Its place in the data at that step.
 
     Attributes:
         selection: This site's samples, if the sites divide the batch. Otherwise each takes whole
             batches, and the job's grows.
         omissions: By topic, an error for each thing that the script must still do before its first
             step.
+        sources: The passes over each source. The first one defines the epochs.
     """
 
-    def __init__(self, script: Script, driver: Driver) -> None:
-        self._script, self._driver, self._accumulation_steps = script, driver, 1
-        # Empty once the user knows.
-        self._why_not = "the script does not pass its data to site.shard()"
+    def __init__(self, script: Script, driver: Driver, step: int, position: Position) -> None:
+        self._script = script
+        self._driver = driver
+        self._start = position
+        self._step = step  # the script's next one, if the site misses none
+        self._missed_steps = position.missed_steps
+        self._accumulation_steps = 1
+        self._framework = Framework()
+        self._why_not = "the script does not pass its data to site.shard()"  # until the user knows
         self._has_stepped = False
+        self._streams: RandomStreams | None = None
+        self._loaders = weakref.WeakSet[contextlib.ExitStack]()  # each restores a loader
+        self._has_loader = False
+        self._next_source = 0  # later calls of `shard` continue the sources, in the same order
         self.selection: Selection | None = None
         self.omissions: dict[str, str] = {}
+        self.sources: list[Passes] = []
 
     @property
     def accumulation_steps(self) -> int:
         self.omissions.pop("accumulation", None)
-        return (
-            len(self.selection.micro_batches(self._accumulation_steps))
-            if self.selection
-            else self._accumulation_steps
-        )
+        if self.selection is None:
+            return self._accumulation_steps
+        return len(self.selection.micro_batches(self._accumulation_steps))
 
-    def divide(self, size: int, may_skip: bool, group_size: int = 1) -> Selection | None:
-        """Start to divide the batch if that is possible, and return `selection`.
+    @property
+    def position(self) -> Position:
+        return self.sources[0].position if self._has_loader else Position()
 
-        Args:
-            size: The samples of a micro-batch, or 0 if that is unknown.
-            may_skip: Whether whole micro-batches can be left to other sites.
-            group_size: The consecutive samples that must stay together.
-        """
-        script = self._script
-        if (
-            self.selection
-            or self._has_stepped
-            or script.launch.is_divided
-            or script.options.batch == "grow"
-        ):
-            return self.selection
-        micro_batches = max(1, script.batch_size // size) if size else 1
-        if group_size == 1 and script.replica.statistics():
-            group_size = 2  # batch normalization fails on one sample
-        groups = max(1, size // group_size) if script.options.batch == "divide" else 1
-        batch = Batch(micro_batches if may_skip else 1, groups)
-        if self._driver.in_lockstep:
-            self._why_not = "the method runs in lockstep"
-        elif max(batch) == 1:
-            self._why_not = "the batch has no parts that tacit can give to different sites"
-        else:
-            self._driver.divide(batch)
-            self.selection, self._why_not = Selection(micro_batches, group_size), ""
-            self._update_selection()
-        return self.selection
+    @property
+    def epoch(self) -> int:
+        """The epoch of the script's latest batch."""
+        latest = self.sources[0].latest if self.sources else None
+        return latest.epoch if latest else self._start.epoch
 
-    def shard(self, data: Any, seed: int, accumulation_steps: int | None) -> Any:
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the script is in an epoch that the job has completed."""
+        return any(passes.latest and passes.latest.is_outdated for passes in self.sources)
+
+    @property
+    def may_have_run_out(self) -> bool:
+        """Whether the script is at the end of an epoch, which a skip may have moved."""
+        return any(one.missed_steps and one.position.batches == 0 for one in self.sources)
+
+    @property
+    def steps_to_skip(self) -> int:
+        """The steps that a loader is going to leave out once the script iterates over it."""
+        if self._has_loader and self.sources[0].latest is None and not self._has_stepped:
+            return self.sources[0].missed_steps
+        return 0
+
+    def shard(self, data: Any, accumulation_steps: int | None) -> Any:
         """See `Site.shard`."""
+        _check_type(data)
         if accumulation_steps is not None:
-            if accumulation_steps < 1 or self._script.batch_size % accumulation_steps:
-                raise ConfigError(
-                    f"batch_size, {self._script.batch_size}, must include all "
-                    f"{accumulation_steps} micro-batches"
-                )
-            self._accumulation_steps = accumulation_steps
-            self.omissions["accumulation"] = (
-                "the script must accumulate site.accumulation_steps micro-batches in each step"
-            )
-        if isinstance(data, DataLoader):
-            self.shard_loader(data, seed)
-            return data
-        if not (callable(data) or isinstance(data, Iterator)):
-            raise ConfigError(
-                "shard() takes a DataLoader, an iterator or a function, not a "
-                f"{type(data).__name__}"
-            )
-        self.divide(self._script.batch_size // self._accumulation_steps, may_skip=True)
-        self.omissions["batches"] = (
-            "the script must take its batches from the result of site.shard()"
-        )
+            self._set_accumulation_steps(accumulation_steps)
         if isinstance(data, Iterator):
-            return self._stream(data)
-        return self._stream(data() for _ in itertools.count()).__next__
+            return self._shard_iterator(data)
+        if isinstance(data, Iterable):
+            self.shard_loader(data, Framework(self._accumulation_steps))
+            return data
+        return self._shard_iterator(data() for _ in itertools.count()).__next__
 
-    def shard_loader(self, loader: Any, seed: int, caller_skips: bool = False) -> None:
-        """Change a DataLoader.
-
-        If the `caller_skips` the other sites' micro-batches, the loader yields those too.
-        """
-        _batches.restore(loader)
-        size = _batches.micro_batch_size(loader)
-        if size > self._script.batch_size:
+    def shard_loader(self, loader: Any, framework: Framework) -> bool:
+        """Change a loader in place until `remove`. Return False if it needs no change."""
+        script = self._script
+        launch = script.launch
+        if launch.is_divided and (launch.is_distributed or _loaders.is_distributed(loader)):
+            return False  # the script divides its data among the ranks
+        if _loaders.is_attached(loader):
+            return False
+        size = _loaders.micro_batch_size(loader) or script.batch_size // framework.micro_batches
+        if size > script.batch_size and framework.group_size == 1:
             warn(
-                f"batch_size is {self._script.batch_size}, but the loader yields {size} samples; "
-                "pass the script's whole batch"
+                f"batch_size is {script.batch_size}, but the loader yields {size} samples; pass "
+                "the script's whole batch"
             )
-        batch_sampler, is_divided = find_batch_sampler(loader)
-        old: Any = getattr(batch_sampler, "sampler", None)
-        replicas, ranks = getattr(old, "num_replicas", None), self._driver.progress.share.ranks
-        if self._script.launch.count > 1 and (is_divided or replicas == ranks):
-            return
-        is_standard = old is not None and (is_divided or replicas in (None, ranks))
-        shuffles = getattr(old, "shuffle", not isinstance(old, SequentialSampler))
-
-        def share() -> Share:
-            return (
-                self._driver.progress.share._replace(rank=0, ranks=1)
-                if is_divided
-                else self._driver.progress.share
-            )
-
-        selection = self.divide(
-            size, may_skip=caller_skips or (is_standard and self._accumulation_steps > 1)
-        )
-        if selection and is_standard:
-            order = _batches.CommonOrder(
-                loader,
-                selection,
-                num_replicas=share().ranks,
-                rank=share().rank,
-                shuffle=shuffles,
-                seed=seed,
-            )
-            _batches.split_micro_batches(
-                loader, selection, functools.partial(order.batches, caller_skips)
-            )
-            batch_sampler.sampler = order
-        elif selection:
-            _batches.split_micro_batches(loader, selection)
-        elif is_standard:
-            batch_sampler.sampler = SiteSampler(
-                len(loader.dataset),
-                len(old),
-                self._driver.progress.samples,
-                share,
-                seed if shuffles else None,
-            )
-        elif old is None:
-            raise UnshardableError(
-                "only a DataLoader with a RandomSampler, SequentialSampler or DistributedSampler "
-                "can be sharded without dividing the batch; give each site its own data or "
-                "random seed instead"
-            )
-        else:
-            raise UnshardableError(
-                f"the DistributedSampler has {replicas} replicas, but this launch has {ranks} "
-                "ranks; give each site its own data or random seed instead"
-            )
+        self._framework = framework
+        may_skip = framework.selects_micro_batches or self._has_whole_steps(loader, size)
+        source = self._add_source(size, may_skip, self._start, self._is_past_resumed_batches)
+        self._loaders.add(_loaders.attach(loader, source))
+        self._has_loader = True
+        return True
 
     def check_use(self) -> None:
-        if self.omissions and not self._has_stepped:
+        """Raise ConfigError in the first step if the script has bypassed the division."""
+        if self._has_stepped:
+            return
+        if self.omissions:
             raise ConfigError(", and ".join(self.omissions.values()))
-        if self.selection and not self.selection.is_used.value:
+        if self.selection and not any(self._script.launch.ranks.gather(self.selection.is_used)):
             raise ConfigError(
                 "the first batch did not come from the sharded loader; call site.shard(loader) "
-                "before iter(loader)"
+                "before iter(loader), or pass a function that returns the next batch"
+            )
+        current = self.sources[0].latest if self._has_loader else None
+        count = self._accumulation_steps
+        if current and self.accumulation_steps < count < current.delivered <= current.resumed_at:
+            raise ConfigError(
+                f"the script has skipped fewer than the {current.resumed_at} micro-batches that "
+                f"are done in this epoch; skip {count} for each step, including the other sites'"
             )
 
     def after_step(self) -> None:
         self._has_stepped = True
-        self._update_selection()
-        script, sites = self._script, len(self._driver.progress.sites)
-        if (
-            self._why_not
-            and sites > 1
-            and not script.launch.is_divided
-            and script.launch.ranks.rank == 0
-        ):
-            effect = (
-                f"each of the {sites} sites takes whole batches, {self._driver.batch_size} "
-                "samples here, so the job has a larger batch and fewer steps than the script"
+        self._next_source = 0
+        self._step += 1
+        for passes in self.sources:
+            passes.count_step()
+        if self._streams:
+            self._streams.after_step()
+        self._follow_job()
+        self._report()
+        self._explain_grown_batch()
+
+    def remove(self) -> None:
+        """Make all sources whole again."""
+        if self.selection:
+            self.selection.portion = Portion()
+        for undo in list(self._loaders):
+            undo.close()
+
+    def _set_accumulation_steps(self, count: int) -> None:
+        if count < 1 or self._script.batch_size % count:
+            raise ConfigError(
+                f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
             )
-            if script.options.batch == "grow":
-                inform(effect)
-            else:
-                warn(
-                    f"the batch is not divided, because {self._why_not}: {effect}, which usually "
-                    "raises the final loss. To accept that, set TACIT_BATCH=grow"
-                )
+        self._accumulation_steps = count
+        self.omissions["accumulation"] = (
+            "the script must accumulate site.accumulation_steps micro-batches in each step"
+        )
+
+    def _shard_iterator(self, batches: Iterator[Any]) -> Iterator[Any]:
+        def has_begun() -> bool:
+            return self._has_stepped or "accumulation" not in self.omissions or not is_resumed
+
+        def iterate() -> Iterator[Any]:
+            self.omissions.pop("batches", None)
+            yield from _loaders.select_from_iterator(batches, source)
+
+        launch = self._script.launch
+        if launch.is_divided and launch.is_distributed:
+            return batches
+        is_resumed = self._step > 0
+        size = self._script.batch_size // self._accumulation_steps
+        # Iterators have no epochs. They have the same order if they start at the same step.
+        source = self._add_source(size, True, Position(epoch=self._step), has_begun)
+        self.omissions["batches"] = (
+            "the script must take its batches from the result of site.shard()"
+        )
+        return iterate()
+
+    def _is_past_resumed_batches(self) -> bool:
+        current = self.sources[0].latest
+        return self._has_stepped or current is None or current.delivered > current.resumed_at
+
+    def _has_whole_steps(self, loader: Any, size: int) -> bool:
+        """Return whether a plain loop can leave some of a loader's micro-batches to other sites.
+
+        If an epoch ends within a step, only the script knows what becomes of the rest.
+        """
+        count = self._accumulation_steps
+        length = _loaders.length_of(loader) or 0
+        if length % count == 0:
+            return count > 1
+        if self._may_divide() and self._batch(size, False).groups == 1:
+            raise ConfigError(
+                f"the sites must divide whole micro-batches, but the loader's {length} are not a "
+                f"multiple of the {count} in a step; shorten the dataset, or pass shard() an "
+                "iterator that continues across epochs"
+            )
+        return False
+
+    def _add_source(
+        self, size: int, may_skip: bool, start: Position, has_begun: Callable[[], bool]
+    ) -> Source:
+        batch = self._batch(size, may_skip)
+        if self._streams is None:
+            if self._has_stepped:
+                raise ConfigError("call site.shard() before the first optimizer step")
+            self._streams = self._share_order(start.epoch)
+            self._divide(batch)
+        if self._next_source == len(self.sources):
+            micro_batches = max(1, self._script.batch_size // size)
+            self.sources.append(Passes(self._streams, start, micro_batches, not self.sources))
+        passes = self.sources[self._next_source]
+        self._next_source += 1
+        self._follow_job()
+
+        if self.selection:
+            distribution = Distribution.PARTS
+        elif self._script.launch.is_divided:
+            distribution = Distribution.TURNS
+        else:
+            distribution = Distribution.SHARES
+        counts_steps = self._script.launch.is_divided or self._framework.counts_steps
+        return Source(
+            passes,
+            self.selection or Selection(),
+            distribution,
+            share=lambda: Share() if self._driver.is_finished else self._driver.progress.share,
+            size=size,
+            accumulation_steps=self._accumulation_steps if self.selection and may_skip else 1,
+            keeps_length=counts_steps and not self.selection,
+            has_begun=has_begun,
+        )
+
+    def _share_order(self, epoch: int) -> RandomStreams:
+        """Return random streams with the order of the site that has started the job."""
+        launch = self._script.launch
+        progress = self._driver.progress
+        device = next(iter(self._script.replica.parameters.values())).device
+        name = str(progress.share.rank) if launch.is_divided else progress.name
+        streams = RandomStreams(device, name, epoch, is_alone=progress.share.ranks == 1)
+        if launch.is_divided:
+            first = launch.world.broadcast(streams.share(epoch))
+            order = first if progress.share.rank > 0 else None
+        else:
+            order = self._driver.fetch_order(epoch)
+        # A generator that the script has seeded by rank must stay that way.
+        of_rank_0 = launch.ranks.broadcast(streams.states)
+        if order is not None:
+            common = {name for name, state in streams.states.items() if state == of_rank_0[name]}
+            states = {name: state for name, state in order.states.items() if name in common}
+            streams.follow(order._replace(states=states))
+        self._driver.reports.offer_order(streams.share)
+        return streams
+
+    def _multiple(self) -> int:
+        """Return the consecutive samples that must stay together."""
+        default = 2 if self._script.replica.statistics() else 1  # for batch normalization
+        return math.lcm(self._script.options.part_multiple or default, self._framework.group_size)
+
+    def _batch(self, size: int, may_skip: bool) -> Batch:
+        options = self._script.options
+        if size % (options.part_multiple or 1):
+            raise ConfigError(
+                f"part_multiple, {options.part_multiple}, must divide the micro-batch of {size}"
+            )
+        may_split = options.batch == "divide" and size % self._framework.group_size == 0
+        return Batch(
+            micro_batches=max(1, self._script.batch_size // size) if may_skip else 1,
+            groups=max(1, size // self._multiple()) if may_split else 1,
+            prefers_pairs=size % 2 == 0 and self._multiple() == 1 and not options.part_multiple,
+        )
+
+    def _may_divide(self) -> bool:
+        takes_whole_batches = self._script.launch.is_divided or self._script.options.batch == "grow"
+        return not (takes_whole_batches or self._driver.in_lockstep)
+
+    def _divide(self, batch: Batch) -> None:
+        if self._driver.in_lockstep:
+            self._why_not = "the method runs in lockstep"
+        elif batch.parts == 1:
+            self._why_not = "the batch has no parts that tacit can give to different sites"
+        elif self._may_divide():
+            self._driver.divide(batch)
+            self.selection = Selection(self._multiple(), batch.prefers_pairs)
             self._why_not = ""
 
-    def _update_selection(self) -> None:
+    def _follow_job(self) -> None:
+        """Take this site's current part, and count the steps that the job has taken without it."""
+        progress = self._driver.progress
+        covered = progress.samples if self.selection else progress.share.start
+        if not (self.selection and self._framework.counts_steps):
+            self._missed_steps += max(0, covered // self._driver.batch_size - self._step)
+        self._step = progress.samples // self._driver.batch_size
+        for passes in self.sources:
+            passes.missed_steps = self._missed_steps
         if self.selection:
-            self.selection.update(
-                self._driver.progress.portion,
-                self._driver.progress.samples // self._driver.batch_size,
-            )
+            self.selection.portion = Portion() if self._driver.is_finished else progress.portion
 
-    def _stream(self, batches: Iterator[Any]) -> Iterator[Any]:
-        self.omissions.pop("batches", None)
-        if self.selection:
-            position = (
-                self._script.state.get("script_samples", 0)
-                // self._driver.batch_size
-                * self._accumulation_steps
-            )
-            size = self._script.batch_size // self._accumulation_steps
-            yield from _batches.select_from_stream(batches, position, self.selection, size)
+    def _report(self) -> None:
+        current = self.sources[0].trained if self.selection else None
+        if current and current.length and current.fingerprint and not current.is_outdated:
+            steps = current.length // self.sources[0].micro_batches
+            self._driver.reports.epoch = Epoch(current.epoch, steps, current.fingerprint)
+
+    def _explain_grown_batch(self) -> None:
+        launch = self._script.launch
+        sites = len(self._driver.progress.sites)
+        if not self._why_not or sites == 1 or launch.is_divided or launch.ranks.rank > 0:
+            return
+        effect = (
+            f"each of the {sites} sites takes whole batches, {self._driver.batch_size} samples "
+            "here, so the job has a larger batch and fewer steps than the script"
+        )
+        if self._script.options.batch == "grow":
+            inform(effect)
         else:
-            yield from (
-                batch
-                for position, batch in enumerate(batches)
-                if self._driver.progress.share.includes(position)
+            warn(
+                f"the batch is not divided, because {self._why_not}: {effect}, which usually "
+                "raises the final loss. To accept that, set TACIT_BATCH=grow"
             )
+        self._why_not = ""
+
+
+def _check_type(data: Any) -> None:
+    if isinstance(data, _BaseDataLoaderIter):
+        raise ConfigError(
+            "a DataLoader's iterator has already drawn its seed; call site.shard(loader) once, "
+            "before the loop, and then iterate over the loader as usual"
+        )
+    is_dataset = isinstance(data, (torch.utils.data.Dataset, torch.Tensor))
+    if is_dataset or not (callable(data) or isinstance(data, Iterable)):
+        raise ConfigError(
+            f"shard() takes a source of batches, not a {type(data).__name__}; pass a DataLoader or "
+            "its wrapper, an iterator of batches, or a function that returns the next one"
+        )

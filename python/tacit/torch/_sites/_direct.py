@@ -13,9 +13,10 @@ from ..._ffi._native import GradientMode, MethodFlag, Role, StepFlag
 from ..._session import method_flags
 from .._device import _binder, _group
 from .._replica._replica import find_unused
+from ._batches import Share
 from ._driver import Driver, Progress, Script
 from ._model import Snapshot
-from ._sampler import Share
+from ._reports import Reports
 
 _SPIKE_RATIO, _SPIKE_WARM_UP = 1000, 5  # over the largest earlier gradient norm; steps
 _MAX_SKIPPED_IN_A_ROW = 100
@@ -63,6 +64,7 @@ class DirectDriver(Driver):
         self._binder = _binder.Binder(self.session, self._replica.parameters.values())
         if MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive:
             self.session._set_moment_callback(self._read_moments)
+        self.reports = Reports()
         self._is_updating = False
         self._steps = 0
         self._norms = 0

@@ -1,5 +1,4 @@
-"""Divides each step of a script among independent sites, so that the job keeps the script's batch
-and its number of steps.
+"""Divides each step among independent sites, so that the job keeps the script's batch and steps.
 
 Every site takes every step, on a *portion* of the batch that fits its speed. The sites coordinate
 through their status reports, which are up to `_REPORT_AGE_S` old. New portions are therefore
@@ -16,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..._errors import ConfigError, inform, warn
+from ._reports import other_sites, script_of, wants_order
 
 _REPORT_AGE_S = 2
 _MAX_LEAD = 4  # steps, beyond the age of a report
@@ -33,6 +33,11 @@ class Batch(NamedTuple):
 
     micro_batches: int  # 1 if the script cannot leave any out
     groups: int  # of samples that must stay together, per micro-batch
+    prefers_pairs: bool = False  # of groups, because mixup needs an even number of samples
+
+    @property
+    def parts(self) -> int:
+        return max(self.micro_batches, self.groups)
 
 
 class Work(NamedTuple):
@@ -43,24 +48,26 @@ class Work(NamedTuple):
     groups: int
 
     def __str__(self) -> str:
-        return f"{self.steps or 'any number of'} steps of {self.samples} samples, in micro-batches with {self.groups} parts"
-
-
-class Skipped(NamedTuple):
-    """The steps that the job has taken without a site, and its learning rates after the last of
-    them.
-    """
-
-    steps: int = 0
-    lrs: Sequence[float] = ()
+        return (
+            f"{self.steps or 'any number of'} steps of {self.samples} samples, in micro-batches "
+            f"with {self.groups} parts"
+        )
 
 
 class Portion(NamedTuple):
-    """An interval of the micro-batches of a step, or of the samples of each one."""
+    """An interval of the micro-batches of a step, or of the samples of each one.
+
+    It consists of the parts from `start` to `stop` out of `total`, and is that of the site at
+    the index `site` among `sites`.
+    """
 
     splits: bool = False  # micro-batches
-    low: float = 0
-    high: float = 1
+    start: int = 0
+    stop: int = 1
+    total: int = 1
+    site: int = 0
+    sites: int = 1
+    has_unequal_ranks: bool = False  # whether the sites differ in their number of ranks
 
     def micro_batches(self, count: int) -> range:
         return range(count) if self.splits else self._select(count)
@@ -69,8 +76,16 @@ class Portion(NamedTuple):
         return self._select(count) if self.splits else range(count)
 
     def _select(self, count: int) -> range:
-        first = min(round(self.low * count), count - 1)
-        return range(first, max(round(self.high * count), first + 1))
+        """Return at least one item. The sites' items are disjoint if there are enough."""
+        if count < self.sites:
+            return range(self.site % count, self.site % count + 1)
+        # In a short batch, each site first gets one item.
+        reserved = 1 if count < self.total else 0
+        rest = count - reserved * self.sites
+        return range(
+            reserved * self.site + rest * self.start // self.total,
+            reserved * (self.site + 1) + rest * self.stop // self.total,
+        )
 
 
 class Plan(NamedTuple):
@@ -83,11 +98,9 @@ class Plan(NamedTuple):
         return max(parts / speed for parts, speed in zip(self.parts, speeds)) / sum(self.parts)
 
     def portion(self, index: int) -> Portion:
-        return Portion(
-            self.splits,
-            sum(self.parts[:index]) / sum(self.parts),
-            sum(self.parts[: index + 1]) / sum(self.parts),
-        )
+        start = sum(self.parts[:index])
+        stop = start + self.parts[index]
+        return Portion(self.splits, start, stop, sum(self.parts), index, len(self.parts))
 
 
 def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
@@ -102,8 +115,10 @@ def best_plan(batch: Batch, speeds: Sequence[float]) -> Plan:
             parts[min(range(len(parts)), key=lambda k: (parts[k] + 1) / speeds[k])] += 1
         return parts
 
-    whole, split = Plan(False, apportion(batch.micro_batches)), Plan(True, apportion(batch.groups))
-    if min(batch) < len(speeds):
+    has_pairs = batch.prefers_pairs and batch.groups >= 2 * len(speeds)
+    whole = Plan(False, apportion(batch.micro_batches))
+    split = Plan(True, apportion(batch.groups // 2 if has_pairs else batch.groups))
+    if min(batch.micro_batches, batch.groups) < len(speeds):
         return split if batch.groups > batch.micro_batches else whole
     return split if whole.step_time(speeds) > _MIN_GAIN * split.step_time(speeds) else whole
 
@@ -113,16 +128,10 @@ def better_plan(plan: Plan, batch: Batch, speeds: Sequence[float]) -> Plan | Non
 
     Even a small gain counts, because a site with a small part seems slow.
     """
-    times, best = (
-        [parts / speed for parts, speed in zip(plan.parts, speeds)],
-        best_plan(batch, speeds),
-    )
-    return (
-        best
-        if max(times) > _MAX_IMBALANCE * min(times)
-        and best.step_time(speeds) < 0.98 * plan.step_time(speeds)
-        else None
-    )
+    times = [parts / speed for parts, speed in zip(plan.parts, speeds)]
+    best = best_plan(batch, speeds)
+    is_unequal = max(times) > _MAX_IMBALANCE * min(times)
+    return best if is_unequal and best.step_time(speeds) < 0.98 * plan.step_time(speeds) else None
 
 
 @dataclasses.dataclass
@@ -131,6 +140,7 @@ class _Member:
 
     key: str  # differs after a restart
     work: Work
+    ranks: int
     micro_batches: int
     step: int
     first_step: int
@@ -138,7 +148,6 @@ class _Member:
     plan: Plan
     next_plan: Plan
     next_plan_step: int  # from which that applies
-    lrs: Sequence[float] = ()
     is_evaluating: bool = False
     last_label: str = ""
     # As text, because a report cannot hold NaN.
@@ -146,8 +155,7 @@ class _Member:
 
 
 class Division:
-    """A site's view of the *team*: the sites that are at about the same step, and so divide the
-    batch and wait for each other.
+    """A site's view of the *team*: the sites at about the same step, which divide the batch.
 
     The site that has trained longest leads the team and chooses the plan. A site outside of a more
     advanced team skips ahead. Only `report` and `revision` may be read by another thread.
@@ -155,6 +163,7 @@ class Division:
     Args:
         batch: How this site can divide its batch.
         work: The whole job.
+        ranks: This site's number of ranks.
         step: The step from which the script starts.
         timeout_s: The time for which the team waits for a site.
 
@@ -165,11 +174,13 @@ class Division:
         ended_by: The name of a site that has ended the job before this step, if any.
     """
 
-    def __init__(self, batch: Batch, work: Work, step: int, timeout_s: float) -> None:
+    def __init__(self, batch: Batch, work: Work, ranks: int, step: int, timeout_s: float) -> None:
         key = secrets.token_hex(4)
         self._batch, self._timeout_s = batch, timeout_s  # later the parts that the whole team has
         whole = best_plan(batch, [1])
-        self._own = _Member(key, work, batch.micro_batches, step, step, [key], whole, whole, step)
+        self._own = _Member(
+            key, work, ranks, batch.micro_batches, step, step, [key], whole, whole, step
+        )
         self._members = {key: self._own}
         self._sites: dict[str, Mapping[str, Any]] = {}  # their entries in the status
         self._stalled: dict[str, int] = {}  # the step at which a site was removed from the team
@@ -177,24 +188,24 @@ class Division:
         self._labels: list[str] = []  # published at this step
         self._awaited: object = None
         self._balanced_step, self._patience = step, _MIN_PATIENCE
-        self._has_split, self.skipped, self.portion = False, Skipped(), whole.portion(0)
-        self.report, self.revision, self.is_ahead, self.ended_by = (
-            vars(self._own).copy(),
-            1,
-            False,
-            "",
-        )
+        self._has_split = False
+        self.skipped_steps = 0
+        self.portion = whole.portion(0)
+        self.report = vars(self._own).copy()
+        self.revision = 1
+        self.is_ahead = False
+        self.ended_by = ""
 
     @property
     def fraction(self) -> float:
-        return self.portion.high - self.portion.low
+        return (self.portion.stop - self.portion.start) / self.portion.total
 
     def meet(self, status: Mapping[str, Any]) -> bool:
         """Return whether all other sites divide their batches too, or time is up.
 
         Raise ConfigError if one differs.
         """
-        others = _other_sites(status)
+        others = other_sites(status)
         for site in others:
             division = site.get("report", {}).get("division")
             if division and Work(*division["work"]) != self._own.work:
@@ -209,17 +220,12 @@ class Division:
                     f"site {site['name']} does not divide its batch; set TACIT_BATCH=grow to join "
                     "it"
                 )
+        if any(map(wants_order, others)):  # that site is about to divide its batch
+            self._unblocked_s = time.monotonic()
         is_late = time.monotonic() > self._unblocked_s + 2 * _REPORT_AGE_S
         return is_late or all("division" in site.get("report", {}) for site in others)
 
-    def update(
-        self,
-        status: Mapping[str, Any],
-        step: int,
-        step_s: float,
-        speed: float,
-        lrs: Sequence[float],
-    ) -> int:
+    def update(self, status: Mapping[str, Any], step: int, step_s: float, speed: float) -> int:
         """Take the latest status and this site's progress. Return the step at which it continues.
 
         Args:
@@ -227,7 +233,6 @@ class Division:
             step: The script's step.
             step_s: The duration of a step, or 0 before the first.
             speed: The samples per second.
-            lrs: The learning rate of each optimizer.
         """
         own = self._own
         self._read(status)
@@ -236,16 +241,14 @@ class Division:
             key=lambda one: one.step,
             default=own,
         )
-        known, own.lrs = own.team, lrs
+        known = own.team
         if ahead.step > step + (_MAX_LEAD if step_s else 0) and ahead is not own:
             inform(
                 f"this site skips from step {step} to step {ahead.step}, which the other sites "
                 "have reached"
             )
-            self.skipped, known = (
-                Skipped(self.skipped.steps + ahead.step - step, ahead.lrs),
-                own.team + ahead.team,
-            )
+            self.skipped_steps += ahead.step - step
+            known = own.team + ahead.team
             step = own.first_step = ahead.step
             self.revision += 1
         if step != own.step:
@@ -255,8 +258,7 @@ class Division:
             [
                 key
                 for key, one in self._members.items()
-                if self._stalled.get(key) != one.step
-                and (key in known or self._may_join(one, lead))
+                if not self._is_absent(one) and (key in known or self._may_join(one, lead))
             ]
         )
         if own.team[0] == own.key and len(own.team) > 1:
@@ -291,7 +293,7 @@ class Division:
         return label
 
     def collect(self, status: Mapping[str, Any], label: str) -> list[Any] | None:
-        """Return the team's values, the leader's first, or None while a site may still publish one."""
+        """Return the team's values, the leader's first, or None while more may arrive."""
         self._read(status)
         team = [self._members[key] for key in self._own.team if key in self._members]
         if self._waits_for(
@@ -301,11 +303,9 @@ class Division:
         return [json.loads(one.values[label]) for one in team if label in one.values]
 
     def _read(self, status: Mapping[str, Any]) -> None:
-        self._members, self._sites = (
-            {self._own.key: self._own},
-            {self._own.key: {"rank": status.get("rank", 0)}},
-        )
-        for site in _other_sites(status):
+        self._members = {self._own.key: self._own}
+        self._sites = {self._own.key: {"rank": status.get("rank", 0)}}
+        for site in other_sites(status):
             fields = site.get("report", {}).get("division")
             if fields and Work(*fields["work"]) == self._own.work:
                 self._members[fields["key"]] = _Member(
@@ -314,8 +314,9 @@ class Division:
                 self._sites[fields["key"]] = site
 
     def _is_following(self, member: _Member) -> bool:
-        """Return whether a site may still make this site's latest call: it has neither passed this
-        step nor made another call.
+        """Return whether a site may still make this site's latest call.
+
+        That is the case if it has neither passed this step nor made another call.
         """
         has_diverged = (
             member.last_label.startswith(f"{self._own.step}/")
@@ -324,12 +325,19 @@ class Division:
         return member.step <= self._own.step and not has_diverged
 
     def _may_join(self, member: _Member, lead: float) -> bool:
-        """A joining site must first take a step, which may include compilation, unless the sites
-        start together.
+        """Return whether a site has taken its first step, which may include compilation.
+
+        Sites that start together do not need one.
         """
         own = self._own
         has_started = member.step > member.first_step or member.first_step == own.first_step
         return has_started and member.step >= own.step - lead
+
+    def _is_absent(self, member: _Member) -> bool:
+        """Return whether a site has stalled, or has asked the others not to wait for it."""
+        stands_by = "stands_by" in script_of(self._sites[member.key])
+        has_stalled = self._stalled.get(member.key) == member.step
+        return has_stalled or (stands_by and member.step <= self._own.step)
 
     def _has_ended(self, member: _Member) -> bool:
         return bool(self._sites[member.key]["report"]["state"] == "finished")
@@ -344,10 +352,8 @@ class Division:
         if awaited != self._awaited:
             self._awaited, self._unblocked_s = awaited, time.monotonic()
         for member in members:
-            site, timeout_s = (
-                self._sites[member.key],
-                self._timeout_s * (_EVALUATION_TIMEOUTS if member.is_evaluating else 1),
-            )
+            site = self._sites[member.key]
+            timeout_s = self._timeout_s * (_EVALUATION_TIMEOUTS if member.is_evaluating else 1)
             if time.monotonic() > self._unblocked_s + timeout_s + 2 * site["report"]["step_s"]:
                 self._stalled[member.key] = member.step
                 warn(
@@ -364,16 +370,15 @@ class Division:
             micro_batches=math.gcd(*(self._members[key].micro_batches for key in team))
         )
         if leader.team == team:
-            own.plan, own.next_plan, own.next_plan_step = (
-                leader.plan,
-                leader.next_plan,
-                leader.next_plan_step,
-            )
+            own.plan = leader.plan
+            own.next_plan = leader.next_plan
+            own.next_plan_step = leader.next_plan_step
         elif own.team != team:
             own.plan = own.next_plan = best_plan(self._batch, [1] * len(team))
             own.next_plan_step, self._patience = own.step, _MIN_PATIENCE
-        portion = (own.plan if own.step < own.next_plan_step else own.next_plan).portion(
-            team.index(own.key)
+        plan = own.plan if own.step < own.next_plan_step else own.next_plan
+        portion = plan.portion(team.index(own.key))._replace(
+            has_unequal_ranks=any(self._members[key].ranks != own.ranks for key in team)
         )
         if (team, portion) != (own.team, self.portion):
             own.team, self.portion = team, portion
@@ -381,9 +386,7 @@ class Division:
             self._announce()
 
     def _rebalance(self, step_s: float, speed: float) -> None:
-        """On the leader, schedule a better plan for a step that no site reaches before it has the
-        report.
-        """
+        """On the leader, schedule a better plan for a step at which all sites have the report."""
         own, steps = self._own, [self._members[key].step for key in self._own.team]
         reports = [
             {"step_s": step_s, "samples_per_s": speed},
@@ -400,16 +403,15 @@ class Division:
         elif min(steps) >= self._balanced_step + self._patience:
             self._patience = min(2 * self._patience, _MAX_PATIENCE)
             delay = math.ceil(_REPORT_AGE_S / (min(report["step_s"] for report in reports) or 1))
-            own.plan, own.next_plan, own.next_plan_step = (
-                own.next_plan,
-                best,
-                max(steps) + delay + 1,
-            )
+            own.plan = own.next_plan
+            own.next_plan = best
+            own.next_plan_step = max(steps) + delay + 1
             self.revision += 1
 
     def _announce(self) -> None:
         own, size = self._own, self._own.work.samples
-        text = f"from step {own.step}, this site computes {round(self.fraction * size)} of each step's {size} samples"
+        part = round(self.fraction * size)
+        text = f"from step {own.step}, this site computes {part} of each step's {size} samples"
         if len(own.team) > 1:
             text += (
                 ", in smaller micro-batches" if self.portion.splits else ", in fewer micro-batches"
@@ -421,17 +423,9 @@ class Division:
                 "smaller micro-batches affect batch normalization and in-batch negatives; to "
                 "forbid them, set TACIT_BATCH=keep-micro-batch"
             )
-        if len(own.team) > max(self._batch):
+        if len(own.team) > self._batch.parts:
             warn(
-                f"the batch has only {max(self._batch)} parts for {len(own.team)} sites, so some "
+                f"the batch has only {self._batch.parts} parts for {len(own.team)} sites, so some "
                 "repeat the work of others; use a larger batch, or set TACIT_BATCH=grow on all "
                 "sites"
             )
-
-
-def _other_sites(status: Mapping[str, Any]) -> list[Any]:
-    return [
-        site
-        for site in status.get("sites", ())
-        if site["is_member"] and site["rank"] != status["rank"]
-    ]

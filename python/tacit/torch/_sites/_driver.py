@@ -10,11 +10,13 @@ import torch
 from ..._methods import MethodLike
 from ..._session import Session
 from .._replica._replica import Replica
-from ._division import Batch, Portion, Skipped
+from ._batches import Share
+from ._division import Batch, Portion
 from ._launch import Launch
 from ._options import Options
 from ._preemption import Preemption
-from ._sampler import Share
+from ._random import Order
+from ._reports import Reference, Reports
 
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
 
@@ -51,7 +53,9 @@ class Progress(NamedTuple):
     sites: tuple[str, ...] = ()
     share: Share = Share()
     portion: Portion = Portion()
-    skipped: Skipped = Skipped()
+    skipped_steps: int = 0  # that the job has taken without this site
+    name: str = ""  # of this site
+    reference: Reference | None = None
     ended_by: str = ""  # see Division
     must_exit: bool = False  # after SIGTERM
 
@@ -63,6 +67,7 @@ class Driver(abc.ABC):
     """
 
     progress: Progress
+    reports: Reports
     batch_size: int  # the samples that one step of the script stands for
     in_lockstep: bool  # whether it needs `begin_step`
     reads_gradients: bool
@@ -98,6 +103,10 @@ class Driver(abc.ABC):
 
     def divide(self, batch: Batch) -> None:
         """Start to divide the batch with other independent sites. Not in lockstep."""
+        raise NotImplementedError
+
+    def fetch_order(self, epoch: int) -> Order | None:
+        """Return the job's order from an epoch on, or None if this site defines it."""
         raise NotImplementedError
 
     def gather(self, topic: str, value: Any) -> list[Any]:

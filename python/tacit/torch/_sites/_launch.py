@@ -39,6 +39,7 @@ class Launch:
         ranks: Those of this rank's site.
         count: The number of sites that they form.
         has_backend: Whether each process is a rank of one of the library's backends.
+        is_distributed: Whether the script has created the process group, and so knows its ranks.
         is_divided: Whether the sites share a launcher, so that each script keeps its own steps.
     """
 
@@ -57,6 +58,7 @@ class Launch:
         elif not is_independent and dist.group.WORLD in _own_groups:
             unit = unit or "process"
         unit = "process" if self.has_backend else unit
+        self.is_distributed = dist.is_initialized() and dist.group.WORLD not in _own_groups
         self.world = Ranks()
         host = socket.gethostname(), os.environ.get("GROUP_RANK")
         meshes = [

@@ -19,6 +19,7 @@ _VARIABLES = {
     "backend": "TACIT_BACKEND",
     "batch": "TACIT_BATCH",
 }
+_INTEGER_VARIABLES = {"min_sites": "TACIT_MIN_SITES", "part_multiple": "TACIT_PART_MULTIPLE"}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -47,6 +48,9 @@ class Options:
         batch: Whether independent sites "divide" the script's batch, do so only in whole
             micro-batches ("keep-micro-batch"), or each take a whole batch and fewer steps ("grow").
             Default: TACIT_BATCH, or "divide".
+        part_multiple: The size of a site's part of a micro-batch is a multiple of this. Default:
+            TACIT_PART_MULTIPLE, or else parts are even, as mixup requires, if the micro-batch is
+            even and has two samples for each site.
         min_sites: Training pauses while the job has fewer sites. Default: TACIT_MIN_SITES, or 1.
         timeout_s: The time for which training may pause, or the site may look for its job, before
             that is an error. It does not run during a transfer of at least 10 kB/s.
@@ -79,6 +83,7 @@ class Options:
     per: Literal["", "host", "process", "launch"] = ""
     backend: str = ""
     batch: Literal["divide", "keep-micro-batch", "grow"] = "divide"
+    part_multiple: int | None = None
     min_sites: int = 1
     timeout_s: float = 1800
     heartbeat_timeout_s: float = 10
@@ -94,6 +99,8 @@ class Options:
     log_every: int | None = None
 
     def __post_init__(self) -> None:
+        if self.part_multiple is not None and self.part_multiple < 1:
+            raise ConfigError(f"part_multiple must be positive, got {self.part_multiple}")
         if self.port and not str(self.port).isdigit():
             raise ConfigError(f"the port must be a number, got {self.port!r}")
         if self.per not in ("", "host", "process", "launch"):
@@ -131,12 +138,11 @@ def parse_options(arguments: Mapping[str, Any]) -> Options:
     defaults: dict[str, Any] = {
         key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ
     }
-    if "TACIT_MIN_SITES" in os.environ:
-        if not os.environ["TACIT_MIN_SITES"].isdigit():
-            raise ConfigError(
-                f"TACIT_MIN_SITES must be a number, got {os.environ['TACIT_MIN_SITES']!r}"
-            )
-        defaults["min_sites"] = int(os.environ["TACIT_MIN_SITES"])
+    for key, name in _INTEGER_VARIABLES.items():
+        if name in os.environ:
+            if not os.environ[name].isdigit():
+                raise ConfigError(f"{name} must be a number, got {os.environ[name]!r}")
+            defaults[key] = int(os.environ[name])
     return Options(
         **defaults | {key: value for key, value in arguments.items() if value is not None}
     )

@@ -1,55 +1,119 @@
-"""Keeps the learning rates of all sites equal."""
+"""Advances a script's schedulers for the steps that the site has missed."""
 
+import collections
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, ReduceLROnPlateau
 
-from ..._errors import warn
 from .._replica import _deepspeed
 from .._replica._replica import largest_lr
-from ._division import Skipped
+from ._rates import set_largest_lr
+from ._reports import Schedule
 
 _REWINDABLE = (LambdaLR, OneCycleLR)  # functions of the step alone
 
 
+class _Observed:
+    """A scheduler, and how the script has recently advanced it between two steps of an epoch."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._advances = collections.deque([0, 0], maxlen=2)
+        self._counter: int | None = None  # in the script's last step
+        self.scheduler = scheduler
+        self.missed_steps = 0  # negative if the job has lost steps
+
+    @property
+    def counter(self) -> int:
+        return int(self.scheduler.last_epoch)
+
+    @property
+    def ticks(self) -> int:
+        """The script's calls of the scheduler in every step, or 0 if it does not make any."""
+        earlier, later = self._advances
+        return max(0, later) if earlier == later else 0
+
+    def assume(self, ticks: int) -> None:
+        self._advances.extend([ticks, ticks])
+
+    def observe(self, is_same_epoch: bool) -> None:
+        if is_same_epoch and self._counter is not None:
+            self._advances.append(self.counter - self._counter)
+            if self.counter == self._counter:  # the missed steps would not have advanced it either
+                self.missed_steps = 0
+        self._counter = self.counter
+
+    def catch_up(self, steps: int | None) -> None:
+        if not (self.ticks and self.missed_steps):
+            return
+        if self.missed_steps > 0:
+            advance(self.scheduler, self.ticks * self.missed_steps)
+            self.missed_steps = 0
+        elif steps and self.counter == steps and isinstance(self.scheduler, _REWINDABLE):
+            self.scheduler.last_epoch -= 1  # the job repeats lost steps beyond the schedule's end
+        if self._counter is not None:
+            self._counter = self.counter
+
+
 class Schedulers:
-    """A script's schedulers, for a run of `steps` steps."""
+    """A script's schedulers. Only those that it is seen to call in every step are ever advanced.
 
-    def __init__(self, schedulers: list[Any], optimizers: Sequence[Any], steps: int | None) -> None:
+    The script itself calls those that count epochs, because it passes through missed epochs too.
+
+    Args:
+        schedulers: The schedulers.
+        steps: The length of the run.
+        step: The step at which the script resumes.
+        ticks: The saved value of `ticks`, if any.
+    """
+
+    def __init__(
+        self, schedulers: list[Any], steps: int | None, step: int, ticks: Sequence[int]
+    ) -> None:
         self.on_plateau = [one for one in schedulers if isinstance(one, ReduceLROnPlateau)]
-        self._per_step, self._steps = (
-            [_unwrap(one) for one in schedulers if one not in self.on_plateau],
-            steps,
-        )
-        self._optimizers, self._skipped = optimizers, Skipped()
+        others = [_unwrap(one) for one in schedulers if one not in self.on_plateau]
+        # Without a counter, as in timm, a scheduler receives the step from the script.
+        self._observed = [_Observed(one) for one in others if hasattr(one, "last_epoch")]
+        self._steps = steps
+        self.step = step  # that the schedulers stand for
+        self._epoch: int | None = None  # of the script's last step
+        for one, count in zip(self._observed, ticks):
+            one.assume(count)
 
-    def check(self, step: int) -> None:
-        for one in self._per_step:
-            if self._steps is not None and one.last_epoch > step + 0.1 * self._steps:
-                remedy = (
-                    "it is set back"
-                    if isinstance(one, _REWINDABLE)
-                    else "pass `state`, or do not load the scheduler"
-                )
-                warn(
-                    f"the scheduler is at step {one.last_epoch}, but the job is at step {step}; "
-                    f"{remedy}"
-                )
+    @property
+    def ticks(self) -> list[int]:
+        return [one.ticks for one in self._observed]
 
-    def move_to(self, step: int, skipped: Skipped) -> None:
-        for optimizer, lr in zip(self._optimizers, skipped.lrs if skipped != self._skipped else ()):
-            # The site may have missed a reduction.
-            if any(one.optimizer is optimizer for one in self.on_plateau):
-                _scale_lr(optimizer, lr)
-        self._skipped = skipped
+    @property
+    def counters(self) -> list[int]:
+        return [one.counter for one in self._observed]
+
+    def start_at(self, step: int, job: Schedule | None) -> None:
+        """Before the first step, move to the job's step as the script has on another site."""
+        if self._epoch is not None:
+            return
         step = min(step, (self._steps or step + 1) - 1)
-        for one in self._per_step:
-            # Steps were lost, or are another site's.
-            if one.last_epoch > step and isinstance(one, _REWINDABLE):
-                one.last_epoch = step - 1
-            advance(one, step - one.last_epoch)
+        if job and step > self.step:
+            for one, counter, ticks in zip(self._observed, job.counters, job.ticks):
+                if ticks:
+                    one.assume(ticks)
+                    one.missed_steps = (counter - one.counter) // ticks + self.step - job.step
+        self._move_to(step)
+
+    def end_step(self, next_step: int, epoch: int) -> None:
+        """Account for an optimizer step, after which the script calls the schedulers itself."""
+        for one in self._observed:
+            one.observe(is_same_epoch=epoch == self._epoch)
+        self._move_to(next_step - 1)
+        self.step = next_step
+        self._epoch = epoch
+
+    def _move_to(self, step: int) -> None:
+        for one in self._observed:
+            one.missed_steps += step - self.step
+            one.catch_up(self._steps)
+        self.step = step
 
 
 def advance(scheduler: Any, steps: int) -> None:
@@ -75,7 +139,7 @@ class AgreedPlateau:
                 [own.best, own.num_bad_epochs, own.cooldown_counter, largest_lr(own.optimizer)],
                 "plateau",
             )
-            _scale_lr(own.optimizer, lr)
+            set_largest_lr(own.optimizer, lr)
 
         scheduler.__class__ = type(self._class.__name__, (self._class,), {"step": step})
 
@@ -90,9 +154,3 @@ def _unwrap(scheduler: Any) -> Any:
     return (
         _deepspeed.Scheduler(scheduler) if hasattr(scheduler, "last_batch_iteration") else scheduler
     )
-
-
-def _scale_lr(optimizer: Any, largest: float) -> None:
-    factor = largest / (largest_lr(optimizer) or 1)
-    for group in optimizer.param_groups:
-        group["lr"] *= factor

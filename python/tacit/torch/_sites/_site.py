@@ -27,11 +27,13 @@ from .._replica._deepspeed import ZeroOptimizer
 from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
 from .._replica._shards import uncopied
+from ._bookmark import Bookmark, find_bookmark, save_with_optimizer
 from ._data import Data
 from ._direct import DirectDriver
 from ._driver import Driver, Script
 from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step, require_scaler
 from ._options import parse_options
+from ._schedule import ScheduleKeeper
 from ._schedulers import AgreedPlateau, Schedulers
 from ._threaded import ThreadedDriver
 
@@ -74,9 +76,9 @@ class Site:
         steps: The steps of the unmodified script. The job is `finished` once all sites together
             have processed as many samples. The last step waits for the final model, and any later
             step is undone.
-        scheduler: A learning rate scheduler that the script steps after each step, or a list of
-            several. It follows `step` if that skips values. A ReduceLROnPlateau instead makes the
-            same decisions on all sites; see `agree`.
+        scheduler: The script's learning rate scheduler, or a list of several. The script keeps
+            calling it. If it does so in every step, the site makes the calls of any steps that it
+            has missed. A ReduceLROnPlateau makes the same decisions on all sites; see `agree`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues
             from the most advanced model of any of its sites.
         scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken
@@ -124,7 +126,6 @@ class Site:
         self._replica = Replica(model, plain_optimizers(optimizers), self._options.master_weights)
         self._launch = Launch(self._replica.module, self._options)
         self._ranks, self._steps = self._launch.ranks, steps
-        self._schedulers = Schedulers(_as_list(scheduler), self._replica.optimizers, steps)
         self._needs_loss = MethodFlag.LOSS in method_flags(method)
         self._uses_loss = self._needs_loss or bool(
             self._options.output_dir or self._options.log_every
@@ -154,20 +155,21 @@ class Site:
         self._driver: Driver = (
             DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
         )
-        self._data = Data(script, self._driver)
         scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
         self._check_optimizers(scaler)
         atexit.register(self._at_exit)
         with self._communicating():
             self._driver.start()
+            bookmark = find_bookmark(state, self._replica.optimizers[0], self._driver.progress)
+            step = bookmark.script_samples // self._driver.batch_size
+            self._data = Data(script, self._driver, step, bookmark.position)
+            self._schedulers = Schedulers(
+                _as_list(scheduler), steps, step, bookmark.scheduler_ticks
+            )
+            self._schedule = ScheduleKeeper(script, self._driver, self._data, self._schedulers)
+            self._hooks += [self._data, self._schedule]
             self._install_hooks(model, scaler)
             self._finish_if_due()
-        saved_step = script.state.get("script_samples", self.samples) // self._driver.batch_size
-        self._schedulers.check(max(self.step, saved_step))
-        # A site that divides the batch returns to its saved step, although the model may include
-        # later ones of other sites.
-        first_step = self.step if self._launch.is_divided else min(self.step, saved_step)
-        self._schedulers.move_to(first_step, self._driver.progress.skipped)
         # Empty after the first step.
         self._unstepped = self._replica.local_checksums(with_statistics=False)
         Site._open.add(self)
@@ -193,9 +195,13 @@ class Site:
 
         If the sites divide the batch, it skips only the steps that this site has missed. Otherwise
         it also counts the other sites' steps, and may skip any value but `steps`.
+
+        A sharded loader leaves out missed steps itself, so they count only once the script has
+        begun to iterate over it.
         """
-        step = self.samples // self._driver.batch_size
-        return min(step, self._steps or step) + self._late_steps
+        return (
+            self._job_step + self._late_steps - (0 if self.finished else self._data.steps_to_skip)
+        )
 
     @property
     def accumulation_steps(self) -> int:
@@ -222,9 +228,7 @@ class Site:
 
     @property
     def holds_shared_model(self) -> bool:
-        """Whether the parameters are those of the shared model, as they are within `shared_model`
-        and after `end`.
-        """
+        """Whether the parameters are the shared ones, as within `shared_model` and after `end`."""
         return self._shared_samples is not None or (
             self.finished and not self._hooks and not self._trains_alone
         )
@@ -241,27 +245,27 @@ class Site:
         if self._uses_loss and self._hooks:
             self._losses.append(loss.detach() if isinstance(loss, torch.Tensor) else loss)
 
-    def shard(
-        self, data: _Value, seed: int = 0, *, accumulation_steps: int | None = None
-    ) -> _Value:
+    def shard(self, data: _Value, *, accumulation_steps: int | None = None) -> _Value:
         """Divide the training data among the sites. Call it before the first step.
 
         Independent sites then divide each batch in proportion to their speeds, so that the job
         keeps the script's batch and its number of steps. The division follows sites that join,
         leave or slow down.
 
+        The batches are those of the script's own sampler. If that uses the global random
+        generators, all sites draw the order from the first site's seed. Other random numbers, such
+        as dropout masks, differ between sites from the first batch on.
+
         Args:
-            data: A DataLoader, an iterator of micro-batches, or a function without arguments that
-                returns the next one.
-            seed: Random seed for a loader with a standard sampler. It must be the same on all
-                sites.
+            data: A DataLoader or a wrapper around one, an iterator of micro-batches, or a function
+                without arguments that returns the next one.
             accumulation_steps: The script's micro-batches per step. The sites then divide those
                 before they split any, and the script must use the property `accumulation_steps` in
                 place of its own number, also to scale the loss.
 
         Returns:
-            An iterator or function to use instead of `data`. A DataLoader is changed in place, and
-                returned.
+            An iterator or function to use instead of `data`. A loader is changed in place until
+                `end` or `close`, and returned.
 
         Raises:
             tacit.ConfigError: The data cannot be divided, or another site has a different batch or
@@ -271,17 +275,18 @@ class Site:
             raise ConfigError(
                 "DeepSpeed's engine counts the micro-batches itself; omit accumulation_steps"
             )
+        if not self._hooks:
+            raise ConfigError("this site has left its job; use the data without shard()")
         self._check_stepped()
-        result = self._data.shard(data, seed, accumulation_steps)
+        result = self._data.shard(data, accumulation_steps)
         self._catch_up()
         return cast(_Value, result)
 
     def agree(self, value: _Value, name: str = "value") -> _Value:
-        """Return one site's value on all sites, so that they make the same decision, such as to
-        stop early.
+        """Return one site's value on all sites, so that they make the same decision.
 
-        It waits for the other sites to reach this step. Independent sites that do not divide the
-        batch each get their own value.
+        Use it to stop early, for example. It waits for the other sites to reach this step.
+        Independent sites that do not divide the batch each get their own value.
 
         Args:
             value: A number, or another small value that JSON can represent.
@@ -295,8 +300,7 @@ class Site:
             return cast(_Value, self._driver.gather(name, value)[0])
 
     def stats(self) -> dict[str, float]:
-        """Return the job's throughput, this site's waiting and traffic, the current plan and each
-        site's share.
+        """Return the job's throughput and plan, each site's share, and this site's costs.
 
         It does not communicate, and is empty on all but rank 0 of a site. With a `backend`, use the
         `session` instead.
@@ -305,8 +309,7 @@ class Site:
 
     @contextlib.contextmanager
     def shared_model(self, only_rank_0: bool = False, synchronize: bool = False) -> Iterator[None]:
-        """Replace the parameters with those of the shared model for the duration of the block, to
-        evaluate or save it.
+        """Load the shared model for the duration of the block, to evaluate or save it.
 
         The other sites keep training. Running statistics, such as those of batch normalization,
         remain this site's own. After an error or `close`, the block has the last shared model that
@@ -388,6 +391,7 @@ class Site:
         else:
             with self._communicating():
                 self._check_stepped()
+                self._driver.reports.stands_by = self._data.may_have_run_out
                 self._driver.finish()
         self._late_steps = 0
         self.close()
@@ -415,6 +419,11 @@ class Site:
         """Call `end`, or `close` if the block raised an exception."""
         self.close() if exception_type else self.end()
 
+    @property
+    def _job_step(self) -> int:
+        step = self.samples // self._driver.batch_size
+        return min(step, self._steps or step)
+
     def _needs_all_ranks(self) -> bool:
         return (
             self._replica.is_sharded
@@ -430,16 +439,14 @@ class Site:
             )
         samples = self.samples if self._shared_samples is None else self._shared_samples
         state = {
-            "job_name": self.job_name,
             "samples": samples,
             "is_final": self.finished,
             "weights": self._replica.signature(),
         }
-        return state | (
-            {"script_samples": self.samples}
-            if self._data.selection or self._launch.count > 1
-            else {}
-        )
+        return state | self._bookmark().to_dict()
+
+    def _bookmark(self) -> Bookmark:
+        return Bookmark(self.job_name, self.samples, self._data.position, self._schedulers.ticks)
 
     def _check_optimizers(self, scaler: Any) -> None:
         own = set(map(id, self._replica.parameters.values()))
@@ -489,6 +496,8 @@ class Site:
             if scaler is None:
                 self._hooks.append(uncopied(model.register_forward_pre_hook(require_scaler)))
             self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
+        else:
+            self._hooks.append(save_with_optimizer(replica.optimizers[0], self._bookmark))
         if self._launch.count > 1:
             self._hooks.append(
                 DdpLimit(model, replica.parameters.values(), self._ranks.device_group)
@@ -638,20 +647,21 @@ class Site:
             self._undo_late_step()
             return
         if self._driver.in_lockstep and getattr(optimizer, "found_inf", None):
+            self._schedule.cancel_step()
             return
         self._fingerprint.record()
         self._unstepped = []
         with self._communicating():
             self._data.check_use()
         self._count_step()
-        # The script steps them next.
-        self._schedulers.move_to(self.step - 1, self._driver.progress.skipped)
 
     def _count_step(self) -> None:
         with self._communicating():
+            self._driver.reports.stands_by = self._data.is_outdated
             self._driver.end_step()
-            self._data.after_step()
             self._finish_if_due()
+            self._data.after_step()
+            self._schedule.after_step()
 
     def _undo_late_step(self) -> None:
         self._driver.load_final_model()
@@ -664,18 +674,16 @@ class Site:
 
     def _finish_if_due(self) -> None:
         ended_by = self._driver.progress.ended_by
-        if not self.finished and (self.step == self._steps or ended_by):
-            if self.step != self._steps and self._ranks.rank == 0:
+        if not self.finished and (self._job_step == self._steps or ended_by):
+            if self._job_step != self._steps and self._ranks.rank == 0:
                 inform(f"site {ended_by} has called end(), so the job finishes at step {self.step}")
             self._driver.finish()
 
     def _catch_up(self) -> None:
-        """Continue from the job's step, which the site has learned when it began to divide the
-        batch.
-        """
+        """Continue from the job's step, which the site learns when it divides the batch."""
         with self._communicating():
             self._finish_if_due()
-        self._schedulers.move_to(self.step, self._driver.progress.skipped)
+        self._schedule.start()
         self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)
 
     def _at_exit(self) -> None:
@@ -688,8 +696,7 @@ class Site:
 
 
 class _Fingerprint:
-    """Records checksums of the first training batches, so that sites can notice if theirs are the
-    same.
+    """Records checksums of the first training batches, so that sites notice equal ones.
 
     As a forward hook, it only keeps the inputs, and it does nothing in compiled code, so that it
     cannot break a forward pass.

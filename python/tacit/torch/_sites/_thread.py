@@ -25,6 +25,7 @@ from ..._ffi._native import MethodFlag, StepFlag, check, library
 from ..._session import Session
 from ._division import Division
 from ._model import SiteModel
+from ._reports import Reports
 from ._sharded import ShardedState
 from ._state import Offer
 from ._stats import job_stats, plan_stats
@@ -59,6 +60,7 @@ class Settings:
 
     backend: dict[str, Any]  # the arguments of `site(...)`
     make_session: Callable[[str], Session]  # takes the backend's spec
+    reports: Reports
     method: MethodFlag
     required: Mapping[str, object]  # settings that must be equal on all sites
     buffer_checksum: str  # of the buffers that are not synchronized
@@ -169,12 +171,10 @@ class SiteThread:
                 self._first_step = self._stepped_s - seconds, self.samples
                 self._changed.notify_all()
 
-    def follow_team(self, step: int, lrs: list[float]) -> int:
+    def follow_team(self, step: int) -> int:
         """Update the division of the batch, and return the step at which the script continues."""
         assert self.division is not None
-        next_step = self.division.update(
-            self.status, step, self._own_step_s(), self._own_speed(), lrs
-        )
+        next_step = self.division.update(self.status, step, self._own_step_s(), self._own_speed())
         self._is_outdated |= self.unsent.count > 0 and step < 0.9 * next_step
         return next_step
 
@@ -326,6 +326,10 @@ class SiteThread:
             self._changed.notify_all()
         self._thread.join()
 
+    def own_name(self) -> str:
+        sites = self.status.get("sites", ())
+        return next((site["name"] for site in sites if site["rank"] == self.status["rank"]), "")
+
     def site_names(self) -> tuple[str, ...]:
         return tuple(site["name"] for site in self._members())
 
@@ -335,12 +339,11 @@ class SiteThread:
                 f"job {self.status['job_name']} has already finished at sample {self.samples}; "
                 "to continue it, increase `steps`"
             )
-        own = next(site for site in self.status["sites"] if site["rank"] == self.status["rank"])
-        others = [name for name in self.site_names() if name != own["name"]]
+        others = [name for name in self.site_names() if name != self.own_name()]
         action = f"has joined {', '.join(others)} in" if others else "has started"
         return (
-            f"site {own['name']} {action} job {self.status['job_name']} at sample {self.samples}, "
-            f"and listens on {self.status['listener']}"
+            f"site {self.own_name()} {action} job {self.status['job_name']} at sample "
+            f"{self.samples}, and listens on {self.status['listener']}"
         )
 
     def _members(self) -> list[dict[str, Any]]:
@@ -756,7 +759,8 @@ class SiteThread:
                 "awaits_round_at": -1 if is_sent else self.samples,
                 "revision": -1 - self.samples,
             }
-        return report
+        script, revision = self._settings.reports.compose(self.status)
+        return report | {"script": script, "revision": [report["revision"], *revision]}
 
     def _exchange_status(self, force: bool = False) -> None:
         now = time.monotonic()

@@ -15,13 +15,14 @@ from ..._ffi._callbacks import deferring_signals
 from ..._ffi._native import MethodFlag
 from ..._session import method_flags
 from .._device._stopwatch import Stopwatch
-from .._replica._replica import largest_lr
+from ._batches import Share
 from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
 from ._preemption import EXIT_CODE, Preemption
-from ._sampler import Share
+from ._random import Order
+from ._reports import Reports, expects_order
 from ._sharded import ShardedState
 from ._state import Offer
 from ._stats import summarize
@@ -59,6 +60,7 @@ class ThreadedDriver(Driver):
         )
         samples, self._job["job_name"] = max(self._world.gather((samples, self._job["job_name"])))
         self.progress = Progress(samples)
+        self.reports = Reports()
         # The script's own counter, which also includes the steps that had not reached the saved
         # model.
         self._resumed_samples = (
@@ -104,10 +106,11 @@ class ThreadedDriver(Driver):
             thread.division = Division(
                 batch,
                 Work(steps, self.batch_size, batch.groups),
+                self._ranks.size,
                 self._resumed_samples // self.batch_size,
                 self._script.options.stall_timeout_s,
             )
-        self._await_reports(Division.meet)
+        self._await_reports(lambda status: self._division.meet(status))
         if thread is not None and len(thread.site_names()) == 1:  # its source may have left
             is_own_model = thread.samples == self._script.state["samples"]
             self.progress = self.progress._replace(
@@ -115,6 +118,20 @@ class ThreadedDriver(Driver):
             )
         self._serve_offers(begins_step=True)
         self._step_watch.start()
+
+    def fetch_order(self, epoch: int) -> Order | None:
+        def answer(status: Mapping[str, Any]) -> list[Order | None]:
+            order = self.reports.find_order(status)
+            is_pending = order is None and expects_order(status) and time.monotonic() < deadline_s
+            return [] if is_pending else [order]
+
+        if self.is_finished:
+            return None
+        deadline_s = time.monotonic() + self._script.options.stall_timeout_s
+        self.reports.wanted_epoch = epoch
+        order: Order | None = self._await_reports(answer)[0]
+        self._step_watch.start()
+        return order
 
     def gather(self, topic: str, value: Any) -> list[Any]:
         division = (
@@ -124,7 +141,7 @@ class ThreadedDriver(Driver):
         )
         label, value = self._ranks.broadcast((division and division.publish(topic, value), value))
         return (
-            list(self._await_reports(lambda team, status: team.collect(status, label)))
+            list(self._await_reports(lambda status: self._division.collect(status, label)))
             if label
             else [value]
         )
@@ -209,6 +226,11 @@ class ThreadedDriver(Driver):
         if has_ended and isinstance(self._model.state, ShardedState):
             self._model.state.followers.stop()
 
+    @property
+    def _division(self) -> Division:
+        assert self._thread is not None and self._thread.division is not None
+        return self._thread.division
+
     def _awaits_later_checkpoint(self) -> bool:
         """Return whether another site of this launch has yet to bring a more advanced model."""
         return self._shares_launcher and self._ranks.on_rank_0(
@@ -243,6 +265,7 @@ class ThreadedDriver(Driver):
         return Settings(
             backend,
             lambda spec: script.make_session(backend=spec, steps=own_steps),
+            self.reports,
             self._method,
             required,
             self._replica.buffer_checksum(),
@@ -297,7 +320,7 @@ class ThreadedDriver(Driver):
         if self._thread and self._thread.division:
             self._thread.division.set_evaluating(is_evaluating)
 
-    def _await_reports(self, result_of: Callable[[Division, Mapping[str, Any]], Any]) -> Any:
+    def _await_reports(self, result_of: Callable[[Mapping[str, Any]], Any]) -> Any:
         """Return the first true result for the job's status.
 
         Serves no offer, so the model may hold any weights.
@@ -305,8 +328,8 @@ class ThreadedDriver(Driver):
 
         def poll() -> Any:
             thread = self._thread
-            assert thread is not None and thread.division is not None
-            result = result_of(thread.division, thread.status)
+            assert thread is not None
+            result = result_of(thread.status)
             thread.poll_often()
             if not result:
                 time.sleep(URGENT_POLL_S)
@@ -388,10 +411,19 @@ class ThreadedDriver(Driver):
         if offer is not None and not self._has_joined:  # the first offer brings the job's model
             self._has_joined = True
             inform(thread.describe_job())
-        progress = Progress(samples, thread.status["job_name"], thread.site_names())
+        self.reports.check_order(thread.status)
+        progress = Progress(
+            samples,
+            thread.status["job_name"],
+            thread.site_names(),
+            name=thread.own_name(),
+            reference=self.reports.reference(thread.status),
+        )
         if division := thread.division:
             progress = progress._replace(
-                portion=division.portion, skipped=division.skipped, ended_by=division.ended_by
+                portion=division.portion,
+                skipped_steps=division.skipped_steps,
+                ended_by=division.ended_by,
             )
         elif not self._shares_launcher:
             progress = progress._replace(
@@ -418,10 +450,7 @@ class ThreadedDriver(Driver):
     def _count_samples(self, thread: SiteThread, offer: Offer | None, begins_step: bool) -> int:
         # The step and the portion must not change within an iteration.
         if thread.division is not None and begins_step:
-            lrs = list(map(largest_lr, self._replica.optimizers))
-            return (
-                thread.follow_team(self.progress.samples // self.batch_size, lrs) * self.batch_size
-            )
+            return thread.follow_team(self.progress.samples // self.batch_size) * self.batch_size
         if thread.division is not None or self._shares_launcher:
             return self.progress.samples
         if MethodFlag.LOCKSTEP in self._method or (offer is not None and offer.discards):

@@ -517,7 +517,7 @@ void SiteRendezvous::publish_report() {
 }
 
 std::string SiteRendezvous::exchange_status(const std::string& report) {
-  constexpr std::size_t max_report_bytes = 4096;
+  constexpr std::size_t max_report_bytes = 16 << 10;
   if (report.size() > max_report_bytes || !ordered_json::accept(report))
     fail<ErrorKind::invalid_argument>("a site's report must be JSON of at most {} bytes", max_report_bytes);
   const ordered_json fields = ordered_json::parse(report);

@@ -1,0 +1,327 @@
+"""Tests that a script keeps its own data, random numbers and schedule."""
+
+import itertools
+import os
+import pathlib
+import random
+import time
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+import data_scripts
+import job
+import tacit.torch
+from sites import free_port, wait_until
+
+
+def samples_of(*records):
+    return sorted(sample for one in records for batch in one["batches"] for sample in batch)
+
+
+def check_scenario(scenario, expected, sites):
+    assert all(len(records) == len(expected) for records in sites)
+    own_epoch = []
+    sites_epoch = []
+    for step, (own, *parts) in enumerate(zip(expected, *sites)):
+        for key in ("lr", "ends_epoch", "samples_afterwards"):
+            assert [part.get(key) for part in parts] == len(parts) * [own.get(key)], (step, key)
+        assert len(samples_of(*parts)) == len(samples_of(own)), step
+        if scenario.is_reproducible:
+            assert samples_of(*parts) == samples_of(own), step
+        if all(len(batch) == 8 for batch in own["batches"]):
+            assert all(len(batch) % 2 == 0 for part in parts for batch in part["batches"]), step
+        if scenario.draws_noise:
+            assert len({number for part in parts for number in part["noise"]}) == 3 * len(parts)
+        own_epoch.append(own)
+        sites_epoch += parts
+        if "ends_epoch" in own:  # or the script is interrupted
+            samples = samples_of(*sites_epoch)
+            assert scenario.sampler == "weighted" or len(set(samples)) == len(samples), step
+            if len(samples) == data_scripts.TRAINING_SAMPLES and scenario.sampler != "batch":
+                assert samples == samples_of(*own_epoch), step
+            own_epoch = []
+            sites_epoch = []
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 8))]
+)
+def test_generated_scripts_keep_their_batches_and_learning_rates(cluster, seed):
+    count = 2 + seed % 2
+    cluster.options |= {"seed": seed, "min_sites": count}
+    sites = [
+        cluster.add(f"site{index}", program="data_scripts.train_as_site", index=index)
+        for index in range(count)
+    ]
+    (expected,) = job.run("data_scripts.train_without_tacit", ranks=1, seed=seed)
+    results = cluster.results(*sites)
+    for scenario, own, *records in zip(data_scripts.generate(seed), expected, *results):
+        print(scenario)
+        check_scenario(scenario, own, records)
+    for text in ("learning rate", "shuffle differently", "same batches", "skips from"):
+        assert not any(text in site.output for site in sites), cluster.describe()
+
+
+def make_script():
+    model = torch.nn.Linear(1, 1)
+    return model, torch.optim.SGD(model.parameters(), 0.1)
+
+
+def lone_site(model, optimizer, batch_size=4, **options):
+    return tacit.torch.Site(model, optimizer, batch_size=batch_size, port=free_port(), **options)
+
+
+def test_a_lone_site_draws_the_same_numbers_as_the_script():
+    def train(is_site):
+        torch.manual_seed(1)
+        model, optimizer = make_script()
+        loader = DataLoader(range(16), 4, shuffle=True)
+        site = is_site and lone_site(model, optimizer)
+        for _ in range(3):
+            for batch in site.shard(loader) if site else loader:
+                yield batch.tolist(), torch.rand(2).tolist()
+                optimizer.step()
+            list(DataLoader(range(4)))  # a validation draws a seed too
+        if site:
+            site.end()
+
+    assert list(train(True)) == list(train(False))
+
+
+@pytest.mark.parametrize(
+    ("use", "remedy"),
+    [
+        (lambda site, loader: site.shard(iter(loader)), r"call site.shard\(loader\) once"),
+        (lambda site, loader: site.shard(list(loader)), r"site.shard\(iter\(batches\)\)"),
+        (lambda site, loader: site.shard(torch.zeros(8, 4)), "pass a DataLoader"),
+        (lambda site, loader: site.shard(loader, accumulation_steps=4), "shorten the dataset"),
+        (
+            lambda site, loader: next(site.shard(x for x in site.shard(loader))),
+            "pass only one of them",
+        ),
+    ],
+)
+def test_data_that_cannot_be_divided_is_refused_with_a_remedy(use, remedy):
+    with pytest.raises(tacit.ConfigError, match=remedy), lone_site(*make_script()) as site:
+        use(site, DataLoader(range(10)))
+
+
+class Endless(DataLoader):
+    """Starts one iterator in its constructor, as timm's MultiEpochsDataLoader does."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.length = super().__len__()
+        vars(self)["batch_sampler"] = itertools.cycle(self.batch_sampler)
+        self.iterator = super().__iter__()
+
+    def __len__(self):
+        return self.length
+
+    def __iter__(self):
+        return itertools.islice(self.iterator, len(self))
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __len__(self):
+        return 48
+
+    def __getitem__(self, index):
+        return index + random.random()
+
+
+def reused_buffer():
+    buffer = torch.zeros(6)
+    for batch in torch.arange(48).split(6):
+        yield buffer.copy_(batch)
+
+
+def iterate_epochs(directory, kind, **options):
+    """Return the batches of two epochs over 48 samples, with an unseeded script."""
+    torch.seed()
+    model, optimizer = make_script()
+    inner = DataLoader(range(48), 12, shuffle=True)
+    endless = Endless(range(48), 12)
+    sources = {
+        "same loader": lambda: inner,
+        "new loader": lambda: DataLoader(range(48), 12, shuffle=True),
+        "new wrapper": lambda: data_scripts.Prefetcher(inner),
+        "generator": lambda: (batch for loader in [inner] for batch in loader),
+        "endless": lambda: endless,
+        "unbatched": lambda: DataLoader(torch.arange(48).view(4, 12), None, shuffle=True),
+        "augmented": lambda: DataLoader(
+            Augmented(), 12, num_workers=1, generator=torch.Generator().manual_seed(0)
+        ),
+        "reused buffer": reused_buffer,
+    }
+    count = 2 if kind == "reused buffer" else 1
+    epochs = [[], []]
+    with tacit.torch.Site(model, optimizer, batch_size=12, **options) as site:
+        for batches in epochs:
+            for batch in site.shard(sources[kind](), accumulation_steps=count):
+                assert site.accumulation_steps == 1
+                batches.append(batch.tolist())
+                optimizer.step()
+    return epochs
+
+
+def iterate_on_two_sites(cluster, kind, **options):
+    cluster.options |= {"kind": kind, "min_sites": 2, **options}
+    program = "site_data_test.iterate_epochs"
+    return cluster.results(*(cluster.add(name, program=program) for name in "ab"))
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "same loader",
+        "new loader",
+        "new wrapper",
+        "generator",
+        "endless",
+        "unbatched",
+        "reused buffer",
+    ],
+)
+def test_a_source_may_be_sharded_in_each_epoch(cluster, kind):
+    for first, second in zip(*iterate_on_two_sites(cluster, kind)):
+        assert len(first) == len(second) == 4
+        assert sorted(itertools.chain(*first, *second)) == list(range(48))
+
+
+def test_workers_have_their_own_noise_although_the_loader_has_a_generator(cluster):
+    first, second = (epochs[0] for epochs in iterate_on_two_sites(cluster, "augmented"))
+    assert len({round(sample % 1, 9) for sample in itertools.chain(*first, *second)}) == 48
+
+
+def test_parts_are_a_multiple_that_the_user_sets(cluster):
+    sites = iterate_on_two_sites(cluster, "same loader", part_multiple=4)
+    assert [set(map(len, epochs[0])) for epochs in sites] == [{8}, {4}]
+
+
+def test_the_processes_of_a_launch_take_the_batches_of_one_order_in_turn():
+    first, second = job.run("site_data_test.iterate_epochs", 2, directory="", kind="same loader")
+    assert len(first[0]) == len(second[0]) == 4
+    assert sorted(itertools.chain(*first[0][:2], *second[0][:2])) == list(range(48))
+
+
+STEPS_PER_EPOCH = 40
+EPOCHS = 6
+
+
+def train_epochs(directory, interval, passes_scheduler=True, absence=None, lr=1, **options):
+    """Train with an ordinary loop, which knows nothing of the job's step, and saves no site.
+
+    Return the script's epoch, the samples and the optimizer's learning rate in each of the job's
+    steps.
+    """
+    torch.seed()
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr)
+    scheduler = lr_scheduler.ExponentialLR(optimizer, 0.995 if interval == "step" else 0.3)
+    loader = DataLoader(range(8 * STEPS_PER_EPOCH), 8, shuffle=True)
+    path = pathlib.Path(directory, "checkpoint.pt")
+    first_epoch, *states = torch.load(path) if path.exists() else [0]
+    for one, state in zip((optimizer, scheduler), states):
+        one.load_state_dict(state)
+    rates = []
+    optimizer.register_step_post_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+    invited = pathlib.Path(directory, "../invited")
+    if absence == "late" or first_epoch:
+        wait_until(invited.exists, 100)
+
+    options["scheduler"] = scheduler if passes_scheduler else None
+    steps = {}
+    with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
+        site.shard(loader)
+        assert site.step == first_epoch * STEPS_PER_EPOCH
+        for epoch in range(first_epoch, EPOCHS):
+            sizes = []
+            for batch in loader:
+                step = site.step
+                sizes.append(len(batch))
+                time.sleep(0.5 if invited.exists() and len(site.sites) == 1 else 0.03)
+                optimizer.step()
+                if interval == "step":
+                    scheduler.step()
+                steps[step] = {"epoch": epoch, "samples": batch.tolist(), "lr": rates[-1]}
+                if step == 2.25 * STEPS_PER_EPOCH:
+                    invited.touch()
+                if absence == "restart" and not first_epoch and step >= STEPS_PER_EPOCH + 5:
+                    os._exit(1)
+            assert sizes
+            if interval == "epoch":
+                scheduler.step()
+            torch.save([epoch + 1, optimizer.state_dict(), scheduler.state_dict()], path)
+    return steps
+
+
+def train_two_sites(cluster, absence=None, **second_options):
+    program = "site_data_test.train_epochs"
+    first = cluster.add("a", program=program)
+    second = cluster.add("b", program=program, absence=absence, **second_options)
+    if absence == "restart":
+        assert second.result() is None
+        second.start()
+    return cluster.results(first, second)
+
+
+@pytest.mark.parametrize(
+    ("absence", "interval"),
+    [
+        ("late", "epoch"),
+        ("restart", "step"),
+        pytest.param("late", "step", marks=pytest.mark.full),
+        pytest.param("restart", "epoch", marks=pytest.mark.full),
+    ],
+)
+def test_an_absent_site_returns_to_the_epoch_order_and_rate_of_the_job(cluster, absence, interval):
+    cluster.options["interval"] = interval
+    first, second = train_two_sites(cluster, absence)
+    assert list(map(int, first)) == list(range(EPOCHS * STEPS_PER_EPOCH))
+    assert min(map(int, second)) > 2 * STEPS_PER_EPOCH
+    assert all(second[step]["lr"] == pytest.approx(first[step]["lr"]) for step in second)
+    last_epoch = list(first)[-STEPS_PER_EPOCH:]
+    assert all(second[step]["epoch"] == EPOCHS - 1 for step in last_epoch)
+    samples = [steps[step]["samples"] for steps in (first, second) for step in last_epoch]
+    assert sorted(itertools.chain(*samples)) == list(range(8 * STEPS_PER_EPOCH))
+    assert "learning rate" not in cluster.sites["b"].output
+
+
+@pytest.mark.parametrize("cause", [{"absence": "late"}, {"lr": 3}], ids=["late", "argument"])
+def test_a_learning_rate_that_differs_is_corrected_and_reported(cluster, cause):
+    cluster.options |= {"interval": "step", "passes_scheduler": False}
+    first, second = train_two_sites(cluster, **cause)
+    assert "on site a, so this site steps with that site's" in cluster.sites["b"].output
+    assert [one["lr"] for one in first.values()] == pytest.approx([0.995**k for k in range(240)])
+    recent = [one["lr"] for one in first.values()][-80:]  # reports take up to two seconds
+    assert second["239"]["lr"] in recent
+
+
+def test_a_wrong_learning_rate_is_an_error_once_no_site_can_correct_it(cluster):
+    cluster.options |= {"step_s": 0.02, "record_every": 10**9}
+    first = cluster.add("a")
+    second = cluster.add("b", lr=0.0003)
+    wait_until(lambda: "steps with that site's" in second.output, 60, cluster.describe)
+    (first.directory / "leave").touch()
+    assert second.result() is None
+    assert "is 0.0003 instead of the job's 0.003, and no site is left" in second.output
+
+
+def shuffle_with_seed(directory, seed, **options):
+    model, optimizer = make_script()
+    generator = torch.Generator().manual_seed(seed)
+    with tacit.torch.Site(model, optimizer, batch_size=4, min_sites=2, **options) as site:
+        for _ in site.shard(DataLoader(range(400), 4, shuffle=True, generator=generator)):
+            time.sleep(0.02)
+            optimizer.step()
+
+
+def test_samplers_with_different_generators_are_reported(cluster):
+    program = "site_data_test.shuffle_with_seed"
+    sites = [cluster.add(name, program=program, seed=seed) for seed, name in enumerate("ab")]
+    cluster.results(*sites)
+    assert "this site and site b shuffle differently" in sites[0].output

@@ -22,6 +22,7 @@ import datasets
 import pytorch_optimizer
 import torch
 import torch.distributed as dist
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 from transformers import (
     AutoConfig,
     AutoModelForMaskedLM,
@@ -107,7 +108,17 @@ def checkpoint_path(arguments, step):
     return arguments.out / f"checkpoint-{dist.get_rank()}-{step}.pt"
 
 
-def train(model, loader, arguments):
+def batches_from(step, dataset, batch_size):
+    """Yields the indices of this rank's batches, from a step on."""
+    sampler = DistributedSampler(dataset)
+    batches = BatchSampler(sampler, batch_size, drop_last=True)
+    first_epoch, done = divmod(step, len(batches))
+    for epoch in itertools.count(first_epoch):
+        sampler.set_epoch(epoch)
+        yield from itertools.islice(batches, done if epoch == first_epoch else 0, None)
+
+
+def train(model, sequences, collator, arguments):
     parallel = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = make_optimizer(model, arguments)
     saved = (
@@ -125,9 +136,10 @@ def train(model, loader, arguments):
         state=saved.get("site"),
         lockstep=True,
     )
-    site.shard(loader)
 
-    batches, losses = itertools.chain.from_iterable(itertools.repeat(loader)), []
+    indices = batches_from(site.step, sequences, arguments.batch_size)
+    batches = DataLoader(sequences, batch_sampler=indices, collate_fn=collator)
+    losses = []
     for step, batch in zip(range(site.step + 1, arguments.steps + 1), batches):
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = (
@@ -181,14 +193,7 @@ def main():
         read_sequences(arguments.texts, tokenizer, arguments.length)
     dist.barrier()
     sequences = read_sequences(arguments.texts, tokenizer, arguments.length)
-    loader = torch.utils.data.DataLoader(
-        sequences,
-        arguments.batch_size,
-        shuffle=True,
-        drop_last=True,
-        collate_fn=DataCollatorForLanguageModeling(tokenizer),
-    )
-    if len(loader) < dist.get_world_size():
+    if len(sequences) < arguments.batch_size * dist.get_world_size():
         raise SystemExit(
             f"The texts have only {len(sequences)} sequences, which is less than one batch per "
             "rank."
@@ -199,7 +204,7 @@ def main():
         .to(device)
         .train()
     )
-    train(model, loader, arguments)
+    train(model, sequences, DataCollatorForLanguageModeling(tokenizer), arguments)
     if dist.get_rank() == 0:
         model.save_pretrained(arguments.out / "model")
         tokenizer.save_pretrained(arguments.out / "model")

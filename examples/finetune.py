@@ -14,7 +14,7 @@ import time
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DistributedSampler
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import tacit.torch
@@ -84,23 +84,30 @@ def load_checkpoint(path, model, optimizer):
     return saved["site"]
 
 
+def batches_from(step, dataset):
+    """Yields this rank's batches, from a step on."""
+    sampler = DistributedSampler(dataset)
+    for epoch in itertools.count():
+        sampler.set_epoch(epoch)
+        batches = torch.tensor(list(sampler)).split(BATCH_SIZE)
+        yield from (dataset[indices] for indices in batches[step:])
+        step = max(0, step - len(batches))
+
+
 def train(model, dataset, arguments):
     # All hosts have the weights already.
     parallel = torch.nn.parallel.DistributedDataParallel(model.train(), init_sync=False)
     optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
     path = arguments.out / "checkpoint.pt"
-    if arguments.ddp:
-        site, loader = None, DataLoader(dataset, BATCH_SIZE, sampler=DistributedSampler(dataset))
-    else:
+    site = None
+    if not arguments.ddp:
         state = load_checkpoint(path, model, optimizer)
-        loader = DataLoader(dataset, BATCH_SIZE, shuffle=True)
         site = tacit.torch.Site(
             parallel, optimizer, batch_size=BATCH_SIZE, steps=arguments.steps, state=state
         )
-        site.shard(loader)
 
-    batches = itertools.chain.from_iterable(itertools.repeat(loader))
-    for step, batch in zip(range(site.step + 1 if site else 1, arguments.steps + 1), batches):
+    done = site.step if site else 0
+    for step, batch in zip(range(done + 1, arguments.steps + 1), batches_from(done, dataset)):
         begin = time.monotonic()
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = (

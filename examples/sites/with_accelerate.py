@@ -17,6 +17,7 @@ uses_gloo = on_cpu and "WORLD_SIZE" in os.environ  # not MPI, which needs mpirun
 accelerator = Accelerator(
     cpu=on_cpu, kwargs_handlers=[InitProcessGroupKwargs("gloo")] if uses_gloo else None
 )
+torch.manual_seed(0)
 train, test = task.make_datasets()
 model = task.make_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)

@@ -11,6 +11,7 @@ Usage:
     tacit launch --sites 2 -- python with_ddp.py --out run-{site}
 """
 
+import itertools
 import os
 
 import task
@@ -23,7 +24,9 @@ arguments = task.parse_arguments(__doc__)
 local_rank = int(os.environ.get("LOCAL_RANK", 0))
 device = torch.device(f"cuda:{local_rank}" if torch.cuda.is_available() else "cpu")
 train, test = task.make_datasets()
-loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, shuffle=True)
+rank = int(os.environ.get("RANK", 0))
+sampler = torch.utils.data.DistributedSampler(train, int(os.environ.get("WORLD_SIZE", 1)), rank)
+loader = torch.utils.data.DataLoader(train, task.BATCH_SIZE, sampler=sampler)
 
 path = arguments.out / "checkpoint.pt"
 saved = torch.load(path, device) if path.exists() else {}
@@ -38,24 +41,25 @@ if "RANK" in os.environ:
 if saved:
     module.load_state_dict(saved["model"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
 site = tacit.torch.Site(
     model,
     optimizer,
     batch_size=task.BATCH_SIZE,
     steps=arguments.steps,
-    scheduler=scheduler,
     state=saved.get("site"),
     min_sites=arguments.min_sites,
 )
 site.shard(loader)
 
-while not site.finished:
+for epoch in itertools.count(site.step // len(loader)):
+    if site.finished:
+        break
+    loader.sampler.set_epoch(epoch)
     for inputs, labels in loader:
+        optimizer.param_groups[0]["lr"] = 0.003 * (1 - site.step / arguments.steps)
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs.to(device)), labels.to(device)).backward()
         optimizer.step()
-        scheduler.step()
         if site.finished:
             break
     with site.shared_model():
@@ -67,7 +71,7 @@ while not site.finished:
             )
             arguments.out.mkdir(parents=True, exist_ok=True)
             # Hosts may share the directory.
-            temporary = path.with_suffix(f".{os.environ.get('RANK', 0)}.tmp")
+            temporary = path.with_suffix(f".{rank}.tmp")
             torch.save({"model": module.state_dict(), "site": site.state_dict()}, temporary)
             temporary.replace(path)
 site.end()

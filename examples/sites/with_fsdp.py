@@ -5,6 +5,7 @@ Usage:
     TACIT_JOIN=localhost TACIT_SITE=b torchrun --standalone --nproc_per_node 2 with_fsdp.py --out b
 """
 
+import itertools
 import os
 
 import task
@@ -34,13 +35,11 @@ fully_shard(
     model.to(device), mesh=dist.device_mesh.init_device_mesh(device.type, (dist.get_world_size(),))
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
 site = tacit.torch.Site(
     model,
     optimizer,
     batch_size=task.BATCH_SIZE,
     steps=arguments.steps,
-    scheduler=scheduler,
     state=saved.get("site"),
     min_sites=arguments.min_sites,
 )
@@ -65,12 +64,15 @@ def evaluate_and_save():
         path.with_suffix(".tmp").replace(path)
 
 
-while not site.finished:
+for epoch in itertools.count(site.step // len(loader)):
+    if site.finished:
+        break
+    loader.sampler.set_epoch(epoch)
     for inputs, labels in loader:
+        optimizer.param_groups[0]["lr"] = 0.003 * (1 - site.step / arguments.steps)
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs.to(device)), labels.to(device)).backward()
         optimizer.step()
-        scheduler.step()
         if site.finished:
             break
     evaluate_and_save()

@@ -7,6 +7,7 @@ Usage:
     TACIT_JOIN=localhost TACIT_SITE=b python3 with_ray.py --out b
 """
 
+import itertools
 import os
 
 import ray
@@ -30,7 +31,10 @@ def train_loop(config):
         model, optimizer, batch_size=task.BATCH_SIZE, scheduler=scheduler, **config
     )
     site.shard(loader)
-    while not site.finished:
+    for epoch in itertools.count(site.step // len(loader)):
+        if site.finished:
+            break
+        loader.sampler.set_epoch(epoch)
         for inputs, labels in loader:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(

@@ -57,7 +57,7 @@ def test_generated_scripts_keep_their_batches_and_learning_rates(cluster, seed):
         for index in range(count)
     ]
     (expected,) = job.run("data_scripts.train_without_tacit", ranks=1, seed=seed)
-    results = cluster.results(*sites)
+    results = cluster.results(sites)
     for scenario, own, *records in zip(data_scripts.generate(seed), expected, *results):
         print(scenario)
         check_scenario(scenario, own, records)
@@ -171,7 +171,7 @@ def iterate_epochs(directory, kind, **options):
 def iterate_on_two_sites(cluster, kind, **options):
     cluster.options |= {"kind": kind, "min_sites": 2, **options}
     program = "site_data_test.iterate_epochs"
-    return cluster.results(*(cluster.add(name, program=program) for name in "ab"))
+    return cluster.results([cluster.add(name, program=program) for name in "ab"])
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def train_two_sites(cluster, absence=None, **second_options):
     if absence == "restart":
         assert second.result() is None
         second.start()
-    return cluster.results(first, second)
+    return cluster.results([first, second])
 
 
 @pytest.mark.parametrize(
@@ -323,5 +323,5 @@ def shuffle_with_seed(directory, seed, **options):
 def test_samplers_with_different_generators_are_reported(cluster):
     program = "site_data_test.shuffle_with_seed"
     sites = [cluster.add(name, program=program, seed=seed) for seed, name in enumerate("ab")]
-    cluster.results(*sites)
+    cluster.results(sites)
     assert "this site and site b shuffle differently" in sites[0].output

@@ -28,6 +28,8 @@ from tacit.torch._sites._division import Batch, Plan, best_plan, better_plan
         (Batch(3, 1), [1, 1], False, [2, 1]),
         (Batch(7, 8), [3, 3, 1], False, [3, 3, 1]),
         (Batch(2, 8), [1] * 4, True, [2] * 4),
+        (Batch(1, 64, prefers_pairs=True), [1] * 3, True, [11, 11, 10]),
+        (Batch(1, 4, prefers_pairs=True), [1] * 3, True, [2, 1, 1]),
         (Batch(1, 4), [100, 1, 1], True, [2, 1, 1]),
     ],
 )
@@ -41,7 +43,16 @@ def test_a_plan_covers_the_batch_once_and_prefers_whole_micro_batches(batch, spe
             portion.micro_batches(batch.micro_batches), portion.groups(batch.groups)
         )
     ]
-    assert sorted(covered) == list(itertools.product(*map(range, batch)))
+    assert sorted(covered) == list(
+        itertools.product(range(batch.micro_batches), range(batch.groups))
+    )
+
+
+@pytest.mark.parametrize("parts", [[4, 4], [14, 1, 1], [1, 14, 1], [5, 1, 1, 9]])
+def test_a_batch_of_any_size_is_covered_once(parts):
+    for size in range(len(parts), 40):
+        rows = [Plan(True, parts).portion(site).groups(size) for site in range(len(parts))]
+        assert all(rows) and list(itertools.chain(*rows)) == list(range(size))
 
 
 def test_equal_sites_recover_from_an_uneven_plan_despite_a_fixed_cost_per_step():
@@ -91,20 +102,15 @@ def train_on_loader(directory, steps=400, workers=0, **options):
     }
 
 
-def results_of(cluster, sites):
-    results = [site.result(120) for site in sites]
-    assert all(results), cluster.describe()
-    return [ranks[0] for ranks in results]
-
-
-def test_two_sites_take_every_step_and_end_near_the_unmodified_script(cluster):
+def test_two_sites_reach_the_loss_of_the_unmodified_script(cluster):
     sites = [
         cluster.add(name, program="site_division_test.train_on_loader", min_sites=2, workers=k)
         for k, name in enumerate("ab")
     ]
-    first, second = results_of(cluster, sites)
+    first, second = cluster.results(sites)
     full, half = (train_on_loader(None, steps)["loss"] for steps in (400, 200))
-    assert first["loss"] == second["loss"] < (full + half) / 2
+    assert first["loss"] == second["loss"] == pytest.approx(full, abs=0.2 * (half - full))
+    print("GAP", (half - first["loss"]) / (half - full))
     assert first["steps"] == second["steps"] == list(range(1, 401))
     assert (
         len(first["seen"] + second["seen"]) < 1.02 * 3200
@@ -141,7 +147,7 @@ def move_a_scalar(directory, **options):
 @pytest.mark.full
 def test_a_scalar_is_not_rounded_to_the_scale_of_its_neighbors(cluster):
     sites = [cluster.add(name, program="site_division_test.move_a_scalar") for name in "ab"]
-    assert results_of(cluster, sites) == 2 * [pytest.approx(0.01, rel=0.3)]
+    assert cluster.results(sites) == 2 * [pytest.approx(0.01, rel=0.3)]
 
 
 def accumulate_over_epochs(directory, **options):
@@ -154,7 +160,8 @@ def accumulate_over_epochs(directory, **options):
         torch.distributed.init_process_group("gloo")
     count, seen = 8 // int(os.environ.get("WORLD_SIZE", 1)), []
     site = tacit.torch.Site(model, optimizer, batch_size=4 * count, steps=8, min_sites=2, **options)
-    loader = site.shard(torch.utils.data.DataLoader(range(136), 4))
+    sampler = torch.utils.data.DistributedSampler(range(136), 8 // count, site.rank, shuffle=False)
+    loader = site.shard(torch.utils.data.DataLoader(range(136), 4, sampler=sampler))
     batches = itertools.chain.from_iterable(itertools.repeat(loader))
     while not site.finished:
         seen += torch.cat(list(itertools.islice(batches, count))).tolist()
@@ -168,7 +175,7 @@ def test_sites_with_different_ranks_cover_each_sample_once(cluster):
         cluster.add(name, ranks, program="site_division_test.accumulate_over_epochs")
         for name, ranks in (("a", 1), ("b", 2))
     ]
-    results_of(cluster, sites)
+    cluster.results(sites)
     assert sorted(sample for site in sites for seen in site.result() for sample in seen) == sorted(
         k % 136 for k in range(256)
     )
@@ -242,7 +249,7 @@ def test_unequal_sites_miss_no_evaluation_and_select_one_model_despite_a_restart
     ]
     assert sites[1].result() is None
     sites[1].start()
-    fast, restarted, slow = results = results_of(cluster, sites)
+    fast, restarted, slow = results = cluster.results(sites)
     last = min(400, fast["best"][1] + 40 * patience)
     assert (
         fast["evaluated"] == list(range(0, last + 1, 40))
@@ -268,7 +275,7 @@ def test_a_stalled_site_is_replaced_and_then_skips_ahead(cluster):
         )
         for name, step in (("a", 50), ("b", None))
     ]
-    stalled, other = results_of(cluster, sites)
+    stalled, other = cluster.results(sites)
     assert len(stalled["sizes"]) < len(other["sizes"]) == 400 and stalled["loss"] == other["loss"]
     assert max(other["sizes"]) == 14 == stalled["sizes"][-1] + other["sizes"][-1]
 
@@ -280,7 +287,7 @@ def test_a_site_with_another_batch_is_refused_without_harming_the_job(cluster):
     assert (
         second.result() is None and "that of site a takes 200 steps of 8 samples" in second.output
     )
-    assert sorted(results_of(cluster, [first])[0]["seen"]) == list(range(1600))
+    assert sorted(cluster.results([first])[0]["seen"]) == list(range(1600))
 
 
 def stop_on_plateau(directory, is_flat, steps, **options):
@@ -323,7 +330,7 @@ def test_one_site_decides_on_a_plateau_and_any_can_end_the_job(cluster, ranks):
         )
         for name, steps in (("a", 5000), ("b", 40))
     ]
-    first, second = results_of(cluster, sites)
+    first, second = cluster.results(sites)
     assert (
         first[:2] == second[:2] == sites[0].result()[-1][:2]
         and first[0] == 0.001 / 4
@@ -347,10 +354,9 @@ def test_a_script_that_ignores_the_division_fails_at_its_first_step(options, err
 
 def test_a_resumed_scheduler_stays_at_the_saved_step_although_the_model_is_ahead():
     model, optimizer, _ = regression()
-    scheduler, state = (
-        torch.optim.lr_scheduler.LinearLR(optimizer),
-        {"samples": 12, "script_samples": 8},
-    )
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
+    scheduler.load_state_dict({"last_epoch": 2})
+    state = {"samples": 12, "script_samples": 8, "scheduler_ticks": [1]}
     with tacit.torch.Site(
         model, optimizer, batch_size=4, scheduler=scheduler, state=state, port=free_port()
     ) as site:
@@ -436,6 +442,6 @@ def step_from(directory, first_step, **options):
 def test_an_early_step_does_not_change_a_more_advanced_model(cluster):
     first = cluster.add("a", program="site_division_test.step_from", first_step=0)
     wait_until((first.directory / "ready").exists, 60, cluster.describe)
-    assert results_of(
-        cluster, [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]
+    assert cluster.results(
+        [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]
     ) == [0, 0]

@@ -26,28 +26,13 @@ def are_equal(first, *others):
     )
 
 
-def results_of(cluster, sites, seconds=300):
-    wait_until(
-        lambda: (
-            not any(site.is_running() for site in sites)
-            or any(p.poll() for site in sites for p in site.processes)
-        ),
-        seconds,
-        cluster.describe,
-    )
-    assert not any(process.poll() for site in sites for process in site.processes), (
-        cluster.describe()
-    )
-    return [site.result()[0] for site in sites]
-
-
 @pytest.mark.parametrize("trl", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_trainers_divide_one_epoch_and_save_the_shared_model(cluster, trl):
     sites = [
         cluster.add(name, program="site_frameworks.train_with_trainer", trl=trl, min_sites=2)
         for name in "ab"
     ]
-    first, second = results = results_of(cluster, sites)
+    first, second = results = cluster.results(sites)
     file = "adapter_model.safetensors" if trl else "model.safetensors"
     assert are_equal(*(load_file(site.directory / file) for site in sites))
     assert (
@@ -100,7 +85,7 @@ def test_trl_divides_its_data_and_logs_the_job_to_tensorboard(cluster, kind):
         cluster.add(name, program="site_frameworks.train_with_trl", kind=kind, min_sites=2)
         for name in "ab"
     ]
-    first, second = results_of(cluster, sites)
+    first, second = cluster.results(sites)
     seen = first["seen"] + second["seen"]
     assert len(seen) - len(set(seen)) + len(set(seen) ^ set(range(240))) < 0.02 * 240, (
         cluster.describe()
@@ -121,7 +106,7 @@ def test_trl_divides_its_data_and_logs_the_job_to_tensorboard(cluster, kind):
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_a_late_site_follows_the_epochs_and_selects_the_same_model(cluster, framework):
     sites = [cluster.add(name, program=f"site_frameworks.select_with_{framework}") for name in "ab"]
-    first, late = results_of(cluster, sites)
+    first, late = cluster.results(sites)
     assert first["evaluated"] == list(range(20, 221, 20)), cluster.describe()
     assert (
         3 < len(late["evaluated"]) < 10
@@ -145,7 +130,7 @@ def test_a_framework_divides_its_accumulation_steps_first(cluster, framework, ra
         )
         for name in "ab"
     ]
-    for result in results_of(cluster, sites):
+    for result in cluster.results(sites):
         assert result["gradients"] == 2 * [1, 1, 1, 1, 1, 0.5 if framework == "lightning" else 1]
     # The first epoch.
     batches = [
@@ -160,11 +145,11 @@ def test_a_framework_divides_its_accumulation_steps_first(cluster, framework, ra
 @pytest.mark.parametrize("accumulation", [1, 2])
 def test_accelerate_resumes_with_the_rest_of_its_epoch(cluster, accumulation):
     site = cluster.add("a", program="site_frameworks.resume_accelerate", accumulation=accumulation)
-    assert results_of(cluster, [site]) == [list(range(88))]
+    assert cluster.results([site]) == [list(range(88))]
 
 
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
-    (result,) = results_of(cluster, [cluster.add("a", program="site_frameworks.resume_trainer")])
+    (result,) = cluster.results([cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}
     assert re.findall(
         r"resumes at step (\d+) of (\d+), but the job is at step (\d+)", cluster.sites["a"].output
@@ -177,14 +162,14 @@ def test_lightning_stops_before_min_steps_and_detects_identical_batches(cluster)
         cluster.add(name, program="site_frameworks.train_with_lightning", min_sites=2)
         for name in "ab"
     ]
-    first, second = results_of(cluster, sites)
+    first, second = cluster.results(sites)
     assert first == second and "train on the same batches" in sites[0].output
 
 
 @pytest.mark.full
 def test_a_lightning_site_handles_sigterm_like_any_other(cluster):
     site = cluster.add("a", program="site_frameworks.terminate_lightning")
-    assert results_of(cluster, [site]) == [143]
+    assert cluster.results([site]) == [143]
     assert "has received SIGTERM, and leaves the job" in site.output
 
 
@@ -193,7 +178,7 @@ def test_accelerate_saves_the_shared_model_from_the_main_process_alone(cluster):
         cluster.add(name, ranks=2, program="site_frameworks.save_with_accelerate", min_sites=2)
         for name in "ab"
     ]
-    assert results_of(cluster, sites) == [True, True]
+    assert cluster.results(sites) == [True, True]
 
 
 @pytest.mark.full
@@ -204,7 +189,7 @@ def test_trainers_continue_without_a_killed_one(cluster):
         )
         for name in "abc"
     ]
-    results_of(cluster, sites[:2])
+    cluster.results(sites[:2])
     assert sites[2].result() is None
     assert are_equal(*(load_file(site.directory / "model.safetensors") for site in sites[:2]))
 
@@ -231,12 +216,12 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
     second = cluster.add(
         "b", ranks=ranks, program=program(1200 // ranks if batch == "grow" else 1200)
     )
-    for output in results_of(cluster, [first, second]):
+    for output in cluster.results([first, second]):
         assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
     assert are_equal(*(load(site.directory / "trained") for site in (first, second)))
 
     first.program = [EXAMPLES / script, "--steps=1500"]
-    output = results_of(cluster, [first.start()])[0]
+    output = cluster.results([first.start()])[0]
     samples = int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) / (
         1200 * 32 * first.ranks
     )
@@ -263,7 +248,7 @@ def test_trainer_example(cluster, tmp_path):
     ]
     losses = [
         float(re.search(r"validation loss ([\d.]+)", output)[1])
-        for output in results_of(cluster, sites)
+        for output in cluster.results(sites)
     ]
     assert losses[0] < 5.8 and losses[1] == pytest.approx(losses[0], rel=0.01)
     assert are_equal(
@@ -272,7 +257,7 @@ def test_trainer_example(cluster, tmp_path):
 
     sites[1].program = [*program, "--sequences=2400"]
     cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
-    output = results_of(cluster, [sites[1].start()])[0]
+    output = cluster.results([sites[1].start()])[0]
     assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) == pytest.approx(
         2000, rel=0.05
     )
@@ -331,6 +316,6 @@ def test_ray_restarts_a_site_that_has_lost_a_worker(cluster, monkeypatch):
     assert all(members()[name] > before[name] for name in "ab")
     paths = [
         re.search(r"accuracy (?:9\d|100)\.\d%, checkpoint (\S+)", output)[1]
-        for output in results_of(cluster, sites, 500)
+        for output in cluster.results(sites, 500)
     ]
     assert are_equal(*(torch.load(pathlib.Path(path, "checkpoint.pt"))["model"] for path in paths))

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 
 import job
 import tacit.torch
-from site_frameworks_test import EXAMPLES, are_equal, results_of
+from site_frameworks_test import EXAMPLES, are_equal
 from sites import free_port
 from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, values_of
 
@@ -198,7 +198,7 @@ def test_the_example_runs_unchanged_in_all_three_ways(cluster, way):
             cluster.add(name, len(names), program=[*script, f"--min-sites={len(names)}"])
             for name in names
         ]
-    for output in results_of(cluster, sites):
+    for output in cluster.results(sites):
         members, accuracy = re.findall(r"step 400, sites (.*): accuracy (.*)%", output)[-1]
         assert (
             len(members.split()) == len(sites)

@@ -13,7 +13,6 @@ import torch
 import torch.distributed as dist
 
 import tacit.torch
-from site_division_test import results_of
 
 pytestmark = pytest.mark.full
 STEPS = 200
@@ -56,7 +55,7 @@ def train(cluster, function, **options):
 
 
 def check_results(cluster, sites):
-    first, _ = results_of(cluster, sites)
+    first, _ = cluster.results(sites)
     for result in (result for site in sites for result in site.result()):
         assert result["weights"] == first["weights"] and result["own"] == pytest.approx(2, abs=0.5)
         assert result["own"] == pytest.approx(
@@ -223,4 +222,4 @@ def load_state_before_the_site(directory, **options):
 
 def test_accelerate_refuses_a_deepspeed_checkpoint_without_its_progress(cluster):
     site = cluster.add("a", program="site_optimizers_test.load_state_before_the_site", ranks=2)
-    results_of(cluster, [site])
+    cluster.results([site])

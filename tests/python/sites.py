@@ -530,7 +530,7 @@ class Cluster:
         self.check_shared_models()
         return results
 
-    def results(self, *sites, seconds=300):
+    def results(self, sites, seconds=300):
         """Wait for sites, which must all succeed, and return the result of each one's rank 0."""
 
         def has_failed():

@@ -17,7 +17,7 @@ from ._division import Batch, Portion
 from ._driver import Driver, Script
 from ._loaders import Distribution, Source
 from ._passes import Passes, Position
-from ._random import RandomStreams
+from ._random import Order, RandomStreams
 from ._reports import Epoch
 
 
@@ -115,6 +115,8 @@ class Data:
         """Change a loader in place until `remove`. Return False if it needs no change."""
         script = self._script
         launch = script.launch
+        if launch.is_distributed and not self._has_stepped:
+            self._check_ranks_differ(loader)
         if launch.is_divided and (launch.is_distributed or _loaders.is_distributed(loader)):
             return False  # the script divides its data among the ranks
         if _loaders.is_attached(loader):
@@ -169,6 +171,16 @@ class Data:
             self.selection.portion = Portion()
         for undo in list(self._loaders):
             undo.close()
+
+    def _check_ranks_differ(self, loader: Any) -> None:
+        world = self._script.launch.world
+        indices = _loaders.identify_indices(loader)
+        if world.size > 1 and world.agree(indices) and indices and world.rank == 0:
+            warn(
+                "all ranks of this script draw the same indices, and shard() does not divide data "
+                "among the ranks of a process group; use a DistributedSampler, unless each rank "
+                "has its own dataset"
+            )
 
     def _set_accumulation_steps(self, count: int) -> None:
         if count < 1 or self._script.batch_size % count:
@@ -262,11 +274,12 @@ class Data:
         device = next(iter(self._script.replica.parameters.values())).device
         name = str(progress.share.rank) if launch.is_divided else progress.name
         streams = RandomStreams(device, name, epoch, is_alone=progress.share.ranks == 1)
-        if launch.is_divided:
-            first = launch.world.broadcast(streams.share(epoch))
-            order = first if progress.share.rank > 0 else None
+        own = Order(epoch, streams.states)
+        if launch.count > 1:
+            first = launch.world.broadcast(own)
+            order = first if launch.world.rank > 0 else None
         else:
-            order = self._driver.fetch_order(epoch)
+            order = self._driver.fetch_order(own)
         # A generator that the script has seeded by rank must stay that way.
         of_rank_0 = launch.ranks.broadcast(streams.states)
         if order is not None:

@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import math
+import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,12 +11,13 @@ import torch
 
 from ..._errors import ConfigError, Error, warn
 from ..._ffi._native import GradientMode, MethodFlag, Role, StepFlag
-from ..._session import method_flags
+from ..._session import Session, method_flags
 from .._device import _binder, _group
 from .._replica._replica import find_unused
 from ._batches import Share
 from ._driver import Driver, Progress, Script
 from ._model import Snapshot
+from ._random import Order
 from ._reports import Reports
 
 _SPIKE_RATIO, _SPIKE_WARM_UP = 1000, 5  # over the largest earlier gradient norm; steps
@@ -146,6 +148,24 @@ class DirectDriver(Driver):
                 self.session.restore_model()
         elif self.is_finished:
             self.load_final_model()
+
+    def fetch_order(self, own: Order) -> Order | None:
+        """Send rank 0's order as the model of another session. Ranks that may fail keep theirs."""
+        options = self._script.options
+        is_elastic = "min_ranks" in options.backend or int(os.environ.get("TACIT_MIN_RANKS") or 0)
+        if self.session.size > 1 and not is_elastic:
+            arrays = {
+                name: torch.tensor(list(state), dtype=torch.float32, device="cpu")
+                for name, state in own.states.items()
+            }
+            session = Session("local", backend=options.backend or None)
+            with contextlib.closing(session):
+                session.bind(Role.PARAMETERS, arrays)
+                session.start()
+                states = {name: bytes(array.int().tolist()) for name, array in arrays.items()}
+                session.end()
+            own = own._replace(states=states)
+        return own if self.session.rank > 0 else None
 
     def state_dict(self) -> dict[str, Any]:
         if not self.session.active:

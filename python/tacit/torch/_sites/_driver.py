@@ -105,9 +105,9 @@ class Driver(abc.ABC):
         """Start to divide the batch with other independent sites. Not in lockstep."""
         raise NotImplementedError
 
-    def fetch_order(self, epoch: int) -> Order | None:
-        """Return the job's order from an epoch on, or None if this site defines it."""
-        raise NotImplementedError
+    @abc.abstractmethod
+    def fetch_order(self, own: Order) -> Order | None:
+        """Return the job's order, or None if that is this site's own."""
 
     def gather(self, topic: str, value: Any) -> list[Any]:
         """Return the JSON values of the sites that divide the batch, the leader's first.

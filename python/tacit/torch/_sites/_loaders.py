@@ -17,7 +17,16 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Sampler
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    Sampler,
+    SequentialSampler,
+)
 
 from ..._errors import ConfigError
 from ._batches import Selection, Share, copied, take_share, take_turns
@@ -150,6 +159,15 @@ def is_distributed(outer: Any) -> bool:
     batches = getattr(find_data_loader(outer), "batch_sampler", None)
     samplers = batches, getattr(batches, "sampler", None)
     return any(getattr(sampler, "num_replicas", 1) > 1 for sampler in samplers)
+
+
+def identify_indices(outer: Any) -> tuple[int, ...]:
+    """Return what determines the indices of a loader with a default sampler, or else nothing."""
+    batches = getattr(find_data_loader(outer), "batch_sampler", None)
+    sampler = batches.sampler if type(batches) is BatchSampler else None
+    if type(sampler) is RandomSampler:
+        return len(sampler), (sampler.generator or torch.default_generator).initial_seed()
+    return (len(sampler),) if type(sampler) is SequentialSampler else ()
 
 
 def length_of(loader: Any) -> int | None:

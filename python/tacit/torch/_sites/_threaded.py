@@ -119,7 +119,7 @@ class ThreadedDriver(Driver):
         self._serve_offers(begins_step=True)
         self._step_watch.start()
 
-    def fetch_order(self, epoch: int) -> Order | None:
+    def fetch_order(self, own: Order) -> Order | None:
         def answer(status: Mapping[str, Any]) -> list[Order | None]:
             order = self.reports.find_order(status)
             is_pending = order is None and expects_order(status) and time.monotonic() < deadline_s
@@ -128,7 +128,7 @@ class ThreadedDriver(Driver):
         if self.is_finished:
             return None
         deadline_s = time.monotonic() + self._script.options.stall_timeout_s
-        self.reports.wanted_epoch = epoch
+        self.reports.wanted_epoch = own.epoch
         order: Order | None = self._await_reports(answer)[0]
         self._step_watch.start()
         return order

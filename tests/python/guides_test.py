@@ -145,14 +145,70 @@ def test_every_block_has_a_test():
     assert not GUIDE.untested, "select these blocks with @runs"
 
 
+# Precedes a script: prints each step's learning rate, and makes site b crash once.
+OBSERVER = """
+import os, time
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+def observe(optimizer, *_):
+    print("step", site.step, "lr", optimizer.param_groups[0]["lr"], flush=True)
+    time.sleep(0.01)
+    if site.step == 120 and os.environ["TACIT_SITE"] == "b" and not os.path.exists("crashed"):
+        open("crashed", "w").close()
+        os._exit(1)
+
+register_optimizer_step_pre_hook(observe)
+"""
+
+
+def with_readme_snippet(script):
+    """Return the guide's epoch loop with the README's lines in place of its own use of tacit."""
+    snippet = FENCE.search((ROOT / "README.md").read_text())[2]
+    setup, loop = re.fullmatch(
+        r"(.*?)site = .*?\n(for .*)site.end\(\)\n", script, re.DOTALL
+    ).groups()
+    loop = loop.replace("site.shared_model()", "torch.no_grad()").replace("site.state_dict()", "0")
+    assert "site." not in loop
+    save = 'torch.save({"model": model.state_dict()}, path)'
+    return setup + re.sub(r"^\.\.\..*", loop, snippet, flags=re.MULTILINE) + save
+
+
+@pytest.mark.parametrize("script", GUIDE.select("for epoch in"))
+@pytest.mark.parametrize("adapt", [str, with_readme_snippet], ids=["guide", "readme"])
+def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monkeypatch):
+    monkeypatch.setenv("TACIT_MIN_SITES", "2")
+    (tmp_path / "epochs.py").write_text(OBSERVER + adapt(script))
+    sites = [cluster.add(name, program=[tmp_path / "epochs.py", "saved.pt"]) for name in "ab"]
+    assert sites[1].result(120) is None
+    sites[1].start()
+    for output in cluster.results(sites):
+        rates = {int(step): float(lr) for step, lr in re.findall(r"step (\d+) lr (\S+)", output)}
+        assert max(rates) == 299 and len(rates) > 250
+        assert all(lr == 0.02 * 0.5 ** (step // 100) for step, lr in rates.items())
+        assert re.findall(r"epoch (\d): ", output) == list("123456")
+        assert "learning rate" not in output and "shuffle" not in output and "undone" not in output
+    first, second = (torch.load(site.directory / "saved.pt")["model"]["weight"] for site in sites)
+    assert first.equal(second) and torch.allclose(first, torch.ones(1, 16), atol=0.02)
+
+
 class TestPyTorchGuide:
-    @runs(script="import tacit.torch", command="python3 train.py")
+    @runs(script="for epoch in", command="python3 epochs.py")
+    def test_epochs_resume_after_all_sites_have_stopped(self, script, command):
+        pathlib.Path("epochs.py").write_text(script.replace("epochs = 6", "epochs = 2"))
+        shell(command)
+        pathlib.Path("epochs.py").write_text(script)
+        assert sorted(re.findall(r"epoch (\d): ", shell(command))) == list("33445566")
+        first, second = (torch.load(f"checkpoint-{site}.pt") for site in (0, 1))
+        assert first["model"]["weight"].equal(second["model"]["weight"])
+        assert first["optimizer"]["param_groups"][0]["lr"] == 0.02 / 8
+
+    @runs(script="dist.destroy_process_group", command="python3 train.py")
     def test_first_script(self, script, command):
         pathlib.Path("train.py").write_text(script)
         shell(command)
         assert_has_converged("model.pt")
 
-    @runs(script="import tacit.torch")
+    @runs(script="dist.destroy_process_group")
     def test_first_script_as_two_sites_on_one_host(self, script):
         pathlib.Path("train.py").write_text(
             script.replace("steps=", "min_sites=2, timeout_s=60, steps=")
@@ -186,7 +242,7 @@ class TestPyTorchGuide:
         assert_trains(code, "train()", "site.end()")
 
     @pytest.mark.parametrize("backend", ["", "tcp"])
-    @runs(save="torch.save(checkpoint", resume="torch.load(")
+    @runs(save="torch.save(checkpoint", resume="checkpoint = torch.load(")
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
         assert_trains(

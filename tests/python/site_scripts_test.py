@@ -165,7 +165,7 @@ def test_a_schedule_receives_the_length_of_the_run(cluster):
 
 
 def test_a_site_keeps_its_own_tensors_off_the_default_device():
-    model, loader = torch.nn.Linear(2, 2), torch.utils.data.DataLoader(range(10), 5, shuffle=True)
+    model, loader = torch.nn.Linear(2, 2), torch.utils.data.DataLoader(range(10), 5)
     expected = values_of(model)
     with torch.device("meta"), lone_site(model, torch.optim.SGD(model.parameters())) as site:
         site.shard(loader)

@@ -71,8 +71,8 @@ def check_step_counter(site: Site, step: int) -> None:
     ):
         warn(
             f"the trainer resumes at step {step} of {site._steps}, but the job is at step "
-            f"{site._job_step}, so this site may stop before the job is finished; use the total batch "
-            "size of the site that wrote the checkpoint"
+            f"{site._job_step}, so this site may stop before the job is finished; use the total "
+            "batch size of the site that wrote the checkpoint"
         )
 
 

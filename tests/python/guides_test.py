@@ -145,16 +145,29 @@ def test_every_block_has_a_test():
     assert not GUIDE.untested, "select these blocks with @runs"
 
 
-# Precedes a script: prints each step's learning rate, and makes site b crash once.
+# Precedes a script: prints each step's learning rate, and makes site b miss steps 121 to 123.
 OBSERVER = """
-import os, time
+import os, pathlib, time
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+ahead = pathlib.Path("../ahead")
+returned = pathlib.Path("../returned")
+is_restarted = ahead.exists()
+
+def wait_for(path):
+    while not path.exists():
+        time.sleep(0.05)
 
 def observe(optimizer, *_):
     print("step", site.step, "lr", optimizer.param_groups[0]["lr"], flush=True)
-    time.sleep(0.01)
-    if site.step == 120 and os.environ["TACIT_SITE"] == "b" and not os.path.exists("crashed"):
-        open("crashed", "w").close()
+    time.sleep(0.02)
+    if is_restarted:
+        returned.touch()
+    elif (os.environ["TACIT_SITE"], site.step) == ("a", 124):
+        ahead.touch()
+        wait_for(returned)
+    elif (os.environ["TACIT_SITE"], site.step) == ("b", 120):
+        wait_for(ahead)
         os._exit(1)
 
 register_optimizer_step_pre_hook(observe)
@@ -183,7 +196,7 @@ def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monk
     sites[1].start()
     for output in cluster.results(sites):
         rates = {int(step): float(lr) for step, lr in re.findall(r"step (\d+) lr (\S+)", output)}
-        assert max(rates) == 299 and len(rates) > 250
+        assert rates.keys() >= {*range(121), *range(250, 300)} and max(rates) == 299
         assert all(lr == 0.02 * 0.5 ** (step // 100) for step, lr in rates.items())
         assert re.findall(r"epoch (\d): ", output) == list("123456")
         assert "learning rate" not in output and "shuffle" not in output and "undone" not in output

@@ -110,7 +110,6 @@ def test_two_sites_reach_the_loss_of_the_unmodified_script(cluster):
     first, second = cluster.results(sites)
     full, half = (train_on_loader(None, steps)["loss"] for steps in (400, 200))
     assert first["loss"] == second["loss"] == pytest.approx(full, abs=0.2 * (half - full))
-    print("GAP", (half - first["loss"]) / (half - full))
     assert first["steps"] == second["steps"] == list(range(1, 401))
     assert (
         len(first["seen"] + second["seen"]) < 1.02 * 3200

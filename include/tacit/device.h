@@ -109,6 +109,11 @@ typedef struct tacit_storage {
    * replacement, in order. After TACIT_STEP_RESTORED, the caller must clear the residual. It may call
    * tacit_exchange_status and tacit_total_samples. */
   int (*run_pass)(void* user, tacit_pass* pass);
+  /* Optional, with `run_pass`. Stores the checksum of `size` elements of the shared model from `first` on:
+   * the sum of (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model, reinterpreted as a
+   * signed 32-bit integer. Without it, the session reads these elements to compare them with the other
+   * sites'. */
+  int (*checksum)(void* user, size_t first, size_t size, unsigned long long* result);
 } tacit_storage;
 
 /* Reliable, ordered communication between each pair of ranks. The library calls `send` and `receive` on two

@@ -133,6 +133,7 @@ class Storage(_Callbacks):
         ("write", _copy),
         ("synchronize", _callback()),
         ("run_pass", _callback(ctypes.POINTER(Pass))),
+        ("checksum", _callback(_size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
     ]
 
 

@@ -8,8 +8,8 @@ namespace tacit {
 
 std::string_view name_of(Channel channel) {
   constexpr std::array<std::string_view, channels> names = {
-      "gradients", "group",  "gossip",          "average", "tracking",        "momentum",    "schedule",
-      "measure",   "result", "early gradients", "trace",   "user all-reduce", "update norms"};
+      "gradients", "group",  "gossip",          "average", "tracking",        "momentum",     "schedule",
+      "measure",   "result", "early gradients", "trace",   "user all-reduce", "update norms", "checksums"};
   return names[static_cast<std::size_t>(channel)];
 }
 

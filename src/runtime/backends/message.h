@@ -27,8 +27,9 @@ enum class Channel : unsigned char {
   trace,            // trace events, collected after the run
   user,             // all-reduces requested by the caller
   guard,            // update norms, which detect a corrupted rank
+  checksums,        // of the shared model
 };
-inline constexpr std::size_t channels = 13;
+inline constexpr std::size_t channels = 14;
 std::string_view name_of(Channel channel);
 
 // Categories for traffic accounting.

@@ -169,6 +169,14 @@ void BoundStorage::run_pass(tacit_pass& pass) {
     fail<ErrorKind::callback>("tacit_storage.run_pass failed");
 }
 
+std::optional<std::uint64_t> BoundStorage::shared_checksum(Chunk range) {
+  if (!callbacks_ || callbacks_->checksum == nullptr) return std::nullopt;
+  unsigned long long result = 0;
+  if (callbacks_->checksum(callbacks_->user, range.offset, range.size, &result) != 0)
+    fail<ErrorKind::callback>("tacit_storage.checksum failed");
+  return result;
+}
+
 void BoundStorage::fetch_row_moments(std::size_t tensor, Vec moments) {
   if (read_moments_ && read_moments_(tensor, moments.data()) != 0)
     fail<ErrorKind::callback>("the moment callback failed");

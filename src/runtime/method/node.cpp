@@ -29,6 +29,14 @@ Buffer Node::delayed_model() const {
   return runs_ahead ? context_.buffers.anchor : Buffer{};
 }
 
+Buffer Node::identical_anchor() const {
+  if (lookahead_) return shared_model();
+  if (method().outer_on == OuterOn::gossip) return {};
+  // Only sites agree on a learning rate. A rank that is out of data keeps its last one.
+  if (method().outer->uses_inner_lr && !scalars_.shared_lr()) return {};
+  return context_.buffers.anchor;
+}
+
 bool Node::has_new_shared_model() const {
   if (context_.average_count > averages_before_ || context_.rounds.due == SyncAction::gradients) return true;
   return !context_.method.schedule->averages_parameters && reads_update();

@@ -45,6 +45,8 @@ class Node {
   // Returns the result of the last global average if the node holds it apart from the parameters, which a
   // delay or a site's unsent work lets run ahead of it. Otherwise returns an empty buffer.
   [[nodiscard]] Buffer delayed_model() const;
+  // Returns the anchor if it must be bitwise identical on all nodes between steps, or else an empty buffer.
+  [[nodiscard]] Buffer identical_anchor() const;
   // Returns whether the last step has ended with the model that stands for a job of sites: a global average
   // or, for a method that has none, the result of any round.
   [[nodiscard]] bool has_new_shared_model() const;

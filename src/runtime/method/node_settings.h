@@ -71,6 +71,8 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
+  // Returns the checksum of a range of the shared model, if the storage has tacit_storage.checksum.
+  virtual std::optional<std::uint64_t> shared_checksum(Chunk /*range*/) { return std::nullopt; }
   // Returns the state from which other sites catch up, if this site has one.
   [[nodiscard]] virtual SharedState* shared_state() { return nullptr; }
   // While this site sends its model to a joining one, returns the rate at which that can receive rounds. It

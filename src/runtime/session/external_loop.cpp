@@ -169,12 +169,14 @@ void ExternalLoop::run_synchronizer() {
     if (download_) download_->apply_rounds();
     download_.reset();
     synchronizer_ = run_->make_synchronizer(*engine_, nullptr);
+    start_divergence_check();
   }
   for (;;) {
     synchronizer_->begin_phase();
-    switch (synchronizer_->poll()) {
+    switch (poll_synchronizer()) {
       case Synchronizer::Need::batch:
         prepare_batch();
+        if (divergence_) divergence_->check_slice(synchronizer_->node().average_count());
         serve_joining_sites();
         stage_ = Stage::between_steps;
         if (!out_of_data_) return;
@@ -189,8 +191,18 @@ void ExternalLoop::run_synchronizer() {
         synchronizer_->submit_update();
         break;
       case Synchronizer::Need::messages: break;
-      case Synchronizer::Need::nothing: return finish_run();
+      case Synchronizer::Need::nothing:
+        if (divergence_ && !synchronizer_->has_left()) divergence_->check_model();
+        return finish_run();
     }
+  }
+}
+
+Synchronizer::Need ExternalLoop::poll_synchronizer() {
+  try {
+    return synchronizer_->poll();
+  } catch (const StatesDiffer& error) {
+    divergence_->report(error.checksums);
   }
 }
 
@@ -331,11 +343,38 @@ void ExternalLoop::connect(Engine& engine) {
   own_model_.reset();
   joined_model_.reset();
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
-  if (method_.exchanges_models() && settings_.guard) {
-    std::vector<std::string> names;
-    for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
-    guard_.emplace(engine, std::move(names), summary_.info.warnings);
+  if (method_.exchanges_models() && settings_.guard)
+    guard_.emplace(engine, member_names(), summary_.info.warnings);
+}
+
+std::vector<std::string> ExternalLoop::member_names() const {
+  std::vector<std::string> names;
+  for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
+  return names;
+}
+
+void ExternalLoop::start_divergence_check() {
+  divergence_.reset();
+  const bool has_shared_model =
+      shared_ || method_.looks_ahead || synchronizer_->node().identical_anchor().size > 0;
+  if (!has_shared_model || engine_->size() == 1) return;
+  divergence_.emplace(*engine_, settings_.layout, member_names(),
+                      [this](Chunk range) { return checksum_of(range); });
+}
+
+// Returns the checksum of a range of the shared model, or 0 while `auto` averages gradients and so has none.
+std::uint64_t ExternalLoop::checksum_of(Chunk range) {
+  if (!runs_passes()) return model_checksum(range.offset, range.of(synchronizer_->node().identical_anchor()));
+  if (const auto checksum = storage_.shared_checksum(range)) return *checksum;
+  constexpr std::size_t max_piece_size = 1 << 18;
+  std::vector<float> piece;
+  std::uint64_t sum = 0;
+  for (std::size_t done = 0; done < range.size; done += piece.size()) {
+    piece.resize(std::min(max_piece_size, range.size - done));
+    shared_->read(range.offset + done, buffer_of(piece));
+    sum += model_checksum(range.offset + done, buffer_of(piece));
   }
+  return sum;
 }
 
 void ExternalLoop::fetch(TensorList tensors, std::size_t first, Buffer to) {

@@ -8,6 +8,7 @@
 
 #include "backends/process_backend.h"
 #include "session/collective_monitor.h"
+#include "session/divergence_check.h"
 #include "session/model_transfer.h"
 #include "session/replica.h"
 #include "session/run_directory.h"
@@ -115,6 +116,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   [[nodiscard]] const Method& method() const { return method_; }
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
+  // Throws Error if their shared models differ.
   const Summary& end();
   // Waits until all ranks exit after the same step without having called `end`. Throws Error, and fails
   // the run, if a rank keeps training or if no rank completes a step for `timeout_s`.
@@ -135,7 +137,10 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool try_on_engine(const std::function<void()>& action);
   void run_until_script();
   void run_synchronizer();
+  [[nodiscard]] Synchronizer::Need poll_synchronizer();
   void connect(Engine& engine);
+  [[nodiscard]] std::vector<std::string> member_names() const;
+  void start_divergence_check();
   void prepare_batch();
   void agree_on_averages();
   void submit_batch();
@@ -144,6 +149,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void poll_interrupt();
   void serve_joining_sites();
   void compare_batches();
+  [[nodiscard]] std::uint64_t checksum_of(Chunk range);
   void repair(bool suspect);
   void warn(std::string text) { summary_.info.warnings.push_back(std::move(text)); }
 
@@ -223,6 +229,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   std::optional<Replica::Snapshot> own_model_;     // while the script holds the average
   std::optional<Replica::Snapshot> joined_model_;  // while the script of a joining rank catches up
   std::optional<UpdateGuard> guard_;
+  std::optional<DivergenceCheck> divergence_;  // if there are other ranks with the same shared model
 
   Stage stage_ = Stage::between_steps;
   std::exception_ptr failure_;  // the exception that has ended the run

@@ -105,6 +105,7 @@ void Resync::read_reports() {
   newest_ = &*std::ranges::max_element(reports_, {}, precedence);
   if (newest_->joined != 0 && newest_->samples == 0)
     fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
+  if (shared_ != nullptr) check_states();
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
   double job_batch_size = 0;
@@ -134,6 +135,19 @@ void Resync::read_reports() {
       buffer_over(engine_.memory(local_.model_buffers.size_bytes()), local_.model_buffers.size());
   ops::write(local_.model_buffers, model_buffers_);
   to_average_.push_back(model_buffers_);
+}
+
+// Throws StatesDiffer. The newest state would otherwise replace the others, although it may be the corrupt
+// one.
+void Resync::check_states() const {
+  std::vector<double> checksums;
+  bool differ = false;
+  for (const Report& report : reports_) {
+    const bool is_comparable = report.joined == 0 && report.version_id == newest_->version_id;
+    checksums.push_back(is_comparable ? report.checksum : unknown);
+    if (is_comparable && report.checksum != newest_->checksum) differ = true;
+  }
+  if (differ && newest_->joined == 0) throw StatesDiffer(std::move(checksums));
 }
 
 // Starts averaging the segment with this index. Returns false once all are done.

@@ -6,6 +6,7 @@
 #include <tuple>
 #include <vector>
 
+#include "base/error.h"
 #include "base/memory_archive.h"
 #include "method/node.h"
 #include "session/log_record.h"
@@ -37,6 +38,14 @@ struct MemberState {
   MembershipLog* log = nullptr;  // null in the first generation
   bool joined = false;           // has joined and has not been resynchronized yet
   bool is_replaced = false;      // by the model of a joining site; the script's loop resets this
+};
+
+// Thrown on all sites if some of them have applied the same rounds, and yet hold different shared states.
+struct StatesDiffer : Error {
+  explicit StatesDiffer(std::vector<double> by_rank)
+      : Error("the shared models differ after the same rounds"), checksums(std::move(by_rank)) {}
+
+  std::vector<double> checksums;  // by rank; NaN for the other sites
 };
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
@@ -77,6 +86,7 @@ class Resync {
   }
   void post(Buffer buffer, std::span<double> scalars, double weight = 1);
   void read_reports();
+  void check_states() const;
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
   void collect_missed_rounds();

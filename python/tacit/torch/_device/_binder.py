@@ -28,6 +28,7 @@ class Storage:
     """
 
     run_pass: Callable[..., None] | None = None
+    checksum: Callable[..., None] | None = None
 
     def __init__(self) -> None:
         self.views: dict[tuple[int, int], FlatView] = {}

@@ -32,7 +32,7 @@ std::unique_ptr<OuterOptimizer> slowmo(Args& args) {
     ops::combine(u, std::array{Term{beta, u}, Term{static_cast<float>(1 / context.inner_lr), delta}});
     ops::combine(context.anchor, std::array{Term{1, delta}, Term{step_size, u}, Term{1, context.averaged}});
   };
-  return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step});
+  return std::make_unique<OuterOptimizer>(OuterOptimizer{.step = step, .uses_inner_lr = true});
 }
 
 // DiLoCo (Douillard et al. 2023), with PyTorch's Nesterov update. Independent of the inner learning rate:

@@ -23,6 +23,7 @@ struct OuterOptimizer {
   int num_buffers = 1;
   bool needs_anchor = true;  // if not, nodes skip `step` and use the average as the new model
   bool wants_sent = false;   // `step` uses the model that this node sent, which only gossip provides
+  bool uses_inner_lr = false;
 };
 
 const Registry<OuterOptimizer>& outer_optimizers();

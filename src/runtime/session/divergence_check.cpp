@@ -1,0 +1,138 @@
+#include "session/divergence_check.h"
+
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <cmath>
+#include <set>
+#include <utility>
+
+#include "base/error.h"
+#include "base/key.h"
+
+namespace tacit {
+namespace {
+
+// A difference is reported after at most (checked_slices + 1) * rounds_per_check rounds.
+constexpr long rounds_per_check = 16;
+constexpr std::size_t checked_slices = 10;
+
+double checksum_to_scalar(std::uint64_t checksum) {
+  constexpr int mantissa_bits = 53;
+  return static_cast<double>(Key(0).at(checksum).bits() >> (64 - mantissa_bits));
+}
+
+bool are_all_equal(std::span<const double> checksums) {
+  return std::ranges::count(checksums, checksums.front()) == std::ssize(checksums);
+}
+
+}  // namespace
+
+std::uint64_t model_checksum(std::size_t first, Buffer values) {
+  std::uint64_t sum = 0;
+  for (std::size_t i = 0; i < values.size; ++i) {
+    const std::int64_t bits = std::bit_cast<std::int32_t>(values.data[i]);
+    sum += (2 * (first + i) + 1) * static_cast<std::uint64_t>(bits);
+  }
+  return sum;
+}
+
+DivergenceCheck::DivergenceCheck(Engine& engine, const Layout& layout, std::vector<std::string> names,
+                                 RangeChecksum checksum)
+    : engine_(engine), layout_(layout), names_(std::move(names)), checksum_(std::move(checksum)) {
+  for (int rank = 0; rank < engine.size(); ++rank) {
+    if (rank != engine.rank()) peers_.push_back(rank);
+  }
+}
+
+// The slice depends only on `rounds`, so a new generation repeats the check that its predecessor left open.
+void DivergenceCheck::check_slice(long rounds) {
+  const long check = rounds / rounds_per_check;
+  if (check == last_check_) return;
+  last_check_ = check;
+  if (request_.is_open()) {
+    receive();
+    // These checksums are some rounds old. An average or rounding may have removed the difference since.
+    if (!are_all_equal(received_)) check_model();
+  }
+  const std::size_t index = static_cast<std::size_t>(check - 1) % checked_slices;
+  const std::size_t first = layout_.size() * index / checked_slices;
+  const std::size_t end = layout_.size() * (index + 1) / checked_slices;
+  send(std::array{Chunk{first, end - first}});
+}
+
+void DivergenceCheck::check_model() {
+  if (request_.is_open()) receive();  // this check includes that slice
+  send(std::array{Chunk{0, layout_.size()}});
+  receive();
+  if (!are_all_equal(received_)) report(std::vector(received_));
+}
+
+void DivergenceCheck::report(std::span<const double> checksums) {
+  std::vector<Chunk> ranges;
+  for (const TensorInfo& tensor : layout_.tensors) ranges.push_back({tensor.offset, tensor.size()});
+  std::vector<std::string> tensors;
+  try {
+    send(ranges);
+    receive();
+    for (std::size_t tensor = 0; tensor < ranges.size(); ++tensor) {
+      std::set<double> distinct;
+      for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
+        if (!std::isnan(checksums[rank])) distinct.insert(received(tensor)[rank]);
+      }
+      if (distinct.size() > 1) tensors.push_back(layout_.tensors[tensor].name);
+    }
+    // A barrier: the first rank to fail would otherwise interrupt the others before they have the result.
+    send(std::array{Chunk{}});
+    receive();
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): a lost peer must not hide the difference
+  }
+  std::string location;
+  if (!tensors.empty()) location = fmt::format(" in tensor {}", tensors.front());
+  if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);
+  fail<ErrorKind::other>(
+      "the shared models differ{}: {}. This points to a hardware fault or a bug. Test the machines, and "
+      "resume "
+      "all of them from one checkpoint",
+      location, describe_groups(checksums));
+}
+
+void DivergenceCheck::send(std::span<const Chunk> ranges) {
+  sent_.clear();
+  for (const Chunk range : ranges) sent_.push_back(checksum_to_scalar(checksum_(range)));
+  ++exchanges_;
+  request_ = engine_.exchange({Channel::checksums, exchanges_, {{}, {}, sent_}, peers_, peers_});
+}
+
+void DivergenceCheck::receive() {
+  const std::span<const Message> messages = request_.wait();
+  received_.clear();
+  for (std::size_t range = 0; range < sent_.size(); ++range) {
+    for (const Message& message : messages) received_.push_back(message.scalars[range]);
+    received_.insert(received_.end() - std::ssize(messages) + engine_.rank(), sent_[range]);
+  }
+  request_.release();
+  request_.wait_sent();
+}
+
+std::span<const double> DivergenceCheck::received(std::size_t range) const {
+  return std::span(received_).subspan(range * names_.size(), names_.size());
+}
+
+// Returns, for example, "rank 0, rank 2 versus rank 1".
+std::string DivergenceCheck::describe_groups(std::span<const double> checksums) const {
+  std::vector<std::string> groups(checksums.size());  // by their first rank
+  for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
+    if (std::isnan(checksums[rank])) continue;
+    const auto first = std::ranges::find(checksums, checksums[rank]) - checksums.begin();
+    std::string& group = groups[static_cast<std::size_t>(first)];
+    if (!group.empty()) group += ", ";
+    group += names_[rank];
+  }
+  std::erase(groups, "");
+  return fmt::format("{}", fmt::join(groups, " versus "));
+}
+
+}  // namespace tacit

@@ -1,0 +1,55 @@
+// Detects ranks whose copies of the shared model differ.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "backends/engine.h"
+
+namespace tacit {
+
+// Returns the checksum of the model's elements from `first` on, as tacit_storage.checksum defines it.
+std::uint64_t model_checksum(std::size_t first, Buffer values);
+
+// Compares checksums of the shared model: of one slice every few rounds, and of the whole model at the end.
+// A slice's checksums are read only when the next ones are due, so training does not wait for them. All
+// functions are collective, and throw the same Error on all ranks if the models differ. Lives as long as one
+// engine.
+class DivergenceCheck {
+ public:
+  // Returns the checksum of a range of this rank's shared model.
+  using RangeChecksum = std::function<std::uint64_t(Chunk)>;
+
+  // The references must outlive the check. `names` identify the ranks in the error.
+  DivergenceCheck(Engine& engine, const Layout& layout, std::vector<std::string> names,
+                  RangeChecksum checksum);
+
+  // Checks a slice if one is due. `rounds` counts the job's global averages. Call it between steps.
+  void check_slice(long rounds);
+  // Checks the whole model, and waits for the result. Must be called before the engine's run ends.
+  void check_model();
+  // Finds the tensors that differ, and throws. `checksums` are those that have shown a difference, by rank,
+  // or NaN for a rank that must not be compared.
+  [[noreturn]] void report(std::span<const double> checksums);
+
+ private:
+  void send(std::span<const Chunk> ranges);
+  void receive();
+  [[nodiscard]] std::span<const double> received(std::size_t range) const;
+  [[nodiscard]] std::string describe_groups(std::span<const double> checksums) const;
+
+  Engine& engine_;
+  const Layout& layout_;
+  const std::vector<std::string> names_;
+  const RangeChecksum checksum_;
+  std::vector<int> peers_;
+  std::vector<double> sent_;      // by range
+  std::vector<double> received_;  // by range, then by rank
+  Request request_;
+  long exchanges_ = 0;
+  long last_check_ = 0;
+};
+
+}  // namespace tacit

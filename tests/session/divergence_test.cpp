@@ -1,0 +1,177 @@
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <bit>
+#include <chrono>
+#include <latch>
+#include <thread>
+
+#include "backends/tcp/sites.h"
+#include "error_of.h"
+#include "process.h"
+#include "session/external_loop.h"
+#include "site_storage.h"
+#include "tcp_ranks.h"
+
+namespace tacit::divergence_test {
+namespace {
+
+using testing::Each;
+using testing::HasSubstr;
+
+constexpr std::size_t model_size = 1003;
+constexpr std::size_t bias_size = 3;
+constexpr double step_s = 0.01;
+
+class VectorStorage final : public ModelStorage {
+ public:
+  void fetch(TensorList /*tensors*/, std::size_t first, Buffer to) override {
+    std::copy_n(model.data() + first, to.size, to.data);
+  }
+  void put(TensorList /*tensors*/, std::size_t first, Buffer from) override {
+    std::copy_n(from.data, from.size, model.data() + first);
+  }
+
+  std::vector<float> model = std::vector<float>(model_size, 1);
+};
+
+LoopSettings settings_of(const std::string& method) {
+  LoopSettings settings{method, load_recipe(method), "tcp", {.steps = 0}, {}, {}};
+  set(settings.recipe, "schedule", "every(1)");
+  settings.layout.add("weight", 1, model_size - bias_size);
+  settings.layout.add("bias", 1, bias_size);
+  return settings;
+}
+
+void flip_bit(float& value) {
+  value = std::bit_cast<float>(std::bit_cast<std::uint32_t>(value) ^ (1U << 20));
+}
+
+// Takes steps that have one round each.
+void train(ExternalLoop& loop, VectorStorage& storage, int steps) {
+  for (int step = 0; step < steps; ++step) {
+    if (loop.method().is_time_based()) loop.report_work({.steps = 1, .samples = 1}, step_s);
+    if (!loop.begin_step({.lr = 1.0 / (step + 10)})) continue;
+    for (float& value : storage.model) value += 1e-4F * static_cast<float>(loop.rank() + 1);
+    loop.end_step();
+  }
+}
+
+// Flips a bit on rank 1 of 3, and returns the errors of the next rounds and, optionally, of end().
+std::vector<std::string> errors_after_flip(const std::string& method, std::size_t element, int rounds,
+                                           bool ends) {
+  return tcp::test::Ranks(3).run([&](Backend& backend) {
+    VectorStorage storage;
+    ExternalLoop loop(settings_of(method), backend, storage);
+    train(loop, storage, 17);  // the first slice has just been checked
+    if (loop.rank() == 1) flip_bit(loop.node()->identical_anchor().data[element]);
+    train(loop, storage, rounds);
+    if (ends) loop.end();
+  });
+}
+
+TEST(Divergence, IsReportedWithin200RoundsInEveryPartOfTheModel) {
+  for (std::size_t element = 0; element < model_size - bias_size; element += 99) {
+    EXPECT_THAT(errors_after_flip("auto", element, 200, false),
+                Each(HasSubstr("differ in tensor weight: rank 0, rank 2 versus rank 1")))
+        << element;
+  }
+  for (const char* method : {"auto", "sparseloco", "local-int8"}) {
+    EXPECT_THAT(errors_after_flip(method, model_size - 1, 200, false), Each(HasSubstr("in tensor bias:")))
+        << method;
+  }
+}
+
+TEST(Divergence, IsReportedAtTheEnd) {
+  for (const char* method : {"auto", "diloco", "sparseloco"})
+    EXPECT_THAT(errors_after_flip(method, model_size - 1, 1, true), Each(HasSubstr("in tensor bias:")))
+        << method;
+}
+
+TEST(Divergence, IsNotReportedIfRanksEndAtDifferentSteps) {
+  for (const char* method : {"auto", "diloco", "slowmo", "noloco"}) {
+    const auto errors = tcp::test::Ranks(2).run([&](Backend& backend) {
+      VectorStorage storage;
+      LoopSettings settings = settings_of(method);
+      if (settings.method == "noloco") settings.recipe = load_recipe(method);
+      ExternalLoop loop(settings, backend, storage);
+      train(loop, storage, 100 * (loop.rank() + 1));
+      loop.end();
+    });
+    EXPECT_THAT(errors, Each("")) << method;
+  }
+}
+
+// The sites a, b and c of one job. b flips a bit once all have joined.
+class DivergedSites : public testing::TestWithParam<std::string> {
+ protected:
+  using Continuation = std::function<void(char name, ExternalLoop& loop, VectorStorage& storage)>;
+
+  // Returns each site's error.
+  std::vector<std::string> run(const Continuation& continuation) {
+    std::vector<std::string> errors(3);
+    std::vector<std::jthread> threads;
+    for (std::size_t site = 0; site < errors.size(); ++site) {
+      threads.emplace_back(
+          [&, site] { errors[site] = test::error_of([&] { run_site("abc"[site], continuation); }); });
+      has_started_.wait();
+    }
+    threads.clear();
+    return errors;
+  }
+
+ private:
+  [[nodiscard]] std::unique_ptr<Backend> connect(char name) const {
+    const std::string address = name == 'a'
+                                    ? fmt::format("port={}", port_)
+                                    : fmt::format("port={}, join=\"127.0.0.1:{}\"", free_port(), port_);
+    const Spec spec = parse_spec(fmt::format("site(name=\"{}\", interface=\"lo\", {})", name, address));
+    Args args(spec);
+    return tcp::make_backend(tcp::parse_site_settings(args));
+  }
+
+  void run_site(char name, const Continuation& continuation) {
+    const bool runs_passes = GetParam() == "auto";
+    VectorStorage vector;
+    test::SiteStorage passes(vector.model, Key(static_cast<std::uint64_t>(name)));
+    const auto backend = connect(name);
+    ExternalLoop loop(settings_of(GetParam()), *backend,
+                      runs_passes ? static_cast<ModelStorage&>(passes) : vector);
+    if (name == 'a') has_started_.count_down();
+    while (loop.size() < 3) {
+      std::this_thread::sleep_for(std::chrono::milliseconds(5));
+      loop.poll();
+    }
+    train(loop, vector, 3);
+    if (name == 'b')
+      flip_bit(runs_passes ? passes.shared.back() : loop.node()->identical_anchor().span().back());
+    continuation(name, loop, vector);
+  }
+
+  const int port_ = free_port();
+  std::latch has_started_{1};
+};
+
+TEST_P(DivergedSites, AllFailDuringTraining) {
+  const auto errors =
+      run([](char, ExternalLoop& loop, VectorStorage& storage) { train(loop, storage, 200); });
+  EXPECT_THAT(errors, Each(HasSubstr("differ in tensor bias: site a, site c versus site b")));
+}
+
+TEST_P(DivergedSites, FailWhenAnotherSiteLeaves) {
+  std::latch are_idle(3);
+  const auto errors = run([&](char name, ExternalLoop& loop, VectorStorage&) {
+    are_idle.arrive_and_wait();
+    while (name != 'c' && loop.size() == 3) {
+      std::this_thread::sleep_for(std::chrono::milliseconds(5));
+      loop.poll();
+    }
+  });
+  EXPECT_THAT(errors[0], HasSubstr("differ in tensor bias: site a versus site b"));
+  EXPECT_EQ(errors[1], errors[0]);
+}
+
+INSTANTIATE_TEST_SUITE_P(Methods, DivergedSites, testing::Values("auto", "sparseloco"));
+
+}  // namespace
+}  // namespace tacit::divergence_test

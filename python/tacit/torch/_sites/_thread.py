@@ -178,6 +178,10 @@ class SiteThread:
         self._is_outdated |= self.unsent.count > 0 and step < 0.9 * next_step
         return next_step
 
+    def raise_if_failed(self) -> None:
+        if self._error is not None:
+            raise self._error
+
     def poll_often(self) -> None:
         """Exchange reports without delay for a moment."""
         with self._changed:

@@ -332,6 +332,7 @@ class ThreadedDriver(Driver):
             result = result_of(thread.status)
             thread.poll_often()
             if not result:
+                thread.raise_if_failed()
                 time.sleep(URGENT_POLL_S)
                 thread.waited_s += URGENT_POLL_S
             return result

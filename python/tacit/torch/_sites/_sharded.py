@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import dataclasses
+import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from ctypes import _Pointer as Pointer
@@ -20,6 +21,7 @@ from .._device import _binder, _staging
 from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import MAX_BLOCK_SIZE, Term
 from .._device._update import Piece, Update
+from .._replica._checksums import model_checksum
 from .._replica._flat import PIECE, FlatView, overlap, part, pieces
 from .._replica._ranks import Followers, Ranks
 from .._replica._replica import Tensors
@@ -174,6 +176,13 @@ class ShardedState(State):
             self.followers.call(
                 "_in_background", name, range(first, first + len(values)), values=values
             )
+
+    def checksum(self, span: range) -> int:
+        """Return the checksum of a range of the shared model. Each rank reads only its own part."""
+        result = torch.zeros(1, dtype=torch.int64, device="cpu")
+        with self._lock:
+            self.followers.call("_in_background", "_checksum", span, result=result)
+        return int(result)
 
     # Passes over the model, on the training threads.
 
@@ -377,6 +386,11 @@ class ShardedState(State):
             self._describe_model(self._written, 1, [])
             self._has_residual = False
 
+    def _checksum(self, ranks: Ranks, span: range, result: torch.Tensor | None = None) -> None:
+        owned = overlap(span, self._owned[ranks.rank])
+        total = model_checksum(owned, self._part(self._shared, owned))
+        ranks.sum(_to_host(total, result))
+
     def _read(self, ranks: Ranks, span: range, values: torch.Tensor | None = None) -> None:
         for owner, common, staged in self._staged_parts(span, values):
             if owner == ranks.rank:
@@ -447,6 +461,7 @@ class _Storage(_binder.Storage):
     def __init__(self, state: ShardedState, run_pass: Callable[[Pass], None]) -> None:
         super().__init__()
         self._state, self.run_pass = state, lambda pointer: run_pass(pointer[0])
+        self.checksum = functools.partial(_store_checksum, state)
 
     def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         if source[0].role != Role.PARAMETERS:
@@ -457,6 +472,12 @@ class _Storage(_binder.Storage):
         if target[0].role != Role.PARAMETERS:
             return super().write(target, buffer)
         self._state.transfer("_write", target[0].first, _staging.host_tensor(buffer[0]))
+
+
+def _store_checksum(
+    state: ShardedState, first: int, size: int, result: Pointer[ctypes.c_ulonglong]
+) -> None:
+    result[0] = state.checksum(range(first, first + size))
 
 
 def _to_host(tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:

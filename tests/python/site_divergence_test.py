@@ -1,0 +1,73 @@
+"""Sites report a bit that has flipped in one copy of the shared model."""
+
+import random
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import tacit.torch
+from tacit.torch._replica._checksums import model_checksum
+
+
+def train_with_fault(directory, steps_after_fault, is_faulty=False, **options):
+    """Flip the lowest bit of the last bias, which training does not change, on the last rank.
+
+    Return the error, the call that has raised it, and what can be saved afterwards.
+    """
+
+    def train(steps):
+        for _ in range(steps):
+            model.weight.grad = torch.ones_like(model.weight)
+            optimizer.step()
+
+    if is_faulty:
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1000, 100)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-5)
+    method = tacit.Recipe("auto", schedule="every(1)")
+    site = tacit.torch.Site(
+        model, optimizer, method, batch_size=1, min_sites=3, lockstep=True, **options
+    )
+    train(40)
+    if is_faulty and dist.get_rank() == 1:
+        site._driver._model.state._shared.view(torch.int32)[-1] ^= 1
+    with pytest.raises(tacit.Error) as error:
+        call = "step"
+        train(steps_after_fault)
+        call = "end"
+        site.end()
+    with site.shared_model():
+        return {
+            "error": str(error.value),
+            "call": call,
+            "samples": site.state_dict()["samples"],
+            "bits": int(model.bias.view(torch.int32)[-1]),
+        }
+
+
+@pytest.mark.parametrize("steps, call", [(200, "step"), (0, "end")])
+def test_all_sites_report_a_flipped_bit_and_can_still_save(cluster, steps, call):
+    options = {"program": "site_divergence_test.train_with_fault", "steps_after_fault": steps}
+    sites = [
+        cluster.add("a", **options),
+        cluster.add("b", ranks=2, is_faulty=True, **options),
+        cluster.add("c", **options),
+    ]
+    results = [result for site in sites for result in site.result(180) or [None]]
+    assert all(results), cluster.describe()
+    for result in results:
+        assert "differ in tensor bias: site a, site c versus site b" in result["error"]
+        assert result["call"] == call
+        assert result["samples"] > 0
+    assert [result["bits"] ^ results[0]["bits"] for result in results] == [0, 1, 1, 0]
+
+
+@pytest.mark.parametrize("first", [0, 7_000_000_000])
+def test_the_checksum_follows_its_definition(first):
+    bits = random.Random(0).choices(range(-(2**31), 2**31), k=100_000)
+    span = range(first, first + len(bits))
+    expected = sum((2 * index + 1) * word for index, word in zip(span, bits))
+    values = torch.tensor(bits, dtype=torch.int32).view(torch.float32)
+    assert int(model_checksum(span, values)) % 2**64 == expected % 2**64

@@ -39,6 +39,16 @@ TEST(Launch, StartsLocalSitesThatAreNotRanks) {
   EXPECT_THAT(lines_of(job.out()), UnorderedElementsAre("[0] out-0 local0/2", "[1] out-1 local1/2 joins"));
 }
 
+TEST(Launch, KeepsLocalJobOnLoopbackUnlessOtherSitesCanJoin) {
+  const std::string script = "echo ${TACIT_SITE_IFNAME-all} $GLOO_SOCKET_IFNAME";
+  LauncherProcess trial({"-n", "1"}, script);
+  EXPECT_EQ(trial.code(), 0) << trial.err();
+  EXPECT_EQ(trial.out(), "lo lo\n");
+  LauncherProcess site({"-n", "1"}, script, {{"TACIT_SECRET_FILE", "own"}, {"GLOO_SOCKET_IFNAME", "eth7"}});
+  EXPECT_EQ(site.code(), 0) << site.err();
+  EXPECT_EQ(site.out(), "all eth7\n");
+}
+
 TEST(Launch, SharesPortJobIdAndSecret) {
   LauncherProcess job({"-np", "4"},
                       "echo same $MASTER_PORT $TACIT_JOB $TACIT_SECRET $TACIT_LAUNCH $TACIT_RESTART",
@@ -166,6 +176,23 @@ TEST(Launch, RejectsInvalidOptions) {
       {{"-n", "1", "--workdir", "/not/there"},
        "host localhost: cannot change to directory /not/there: No such file"},
       {{"-n", "1", "--rdzv-endpoint", "a:x"}, "--rdzv-endpoint: the port must be from 1 to 65535, got 'x'"},
+      {{"--sites", "2", "--master-port", "4711"}, "--master-port has no effect"},
+      {{"--sites", "2", "--master_addr", "a"}, "--master-addr has no effect"},
+      {{"--sites", "2", "--rdzv-endpoint", "a:1"}, "--rdzv-endpoint has no effect"},
+      {{"--sites", "2", "--network-interface", "eth0"}, "--network-interface has no effect"},
+      {{"--sites", "2", "--node-rank", "0"}, "--node-rank has no effect"},
+      {{"--sites", "2", "-x", "TACIT_PORT=1"}, "-x TACIT_PORT has no effect"},
+      {{"--sites", "2", "--respawn", "1"}, "--respawn has no effect"},
+      {{"--sites", "2", "--min-ranks", "3"}, "--min-ranks 3 exceeds the number of processes, 2"},
+      {{"--sites", "1", "--mbit", "1"}, "--mbit has no effect"},
+      {{"-n", "2", "--min-ranks", "2", "--respawn", "1"}, "--respawn has no effect"},
+      {{"-n", "1", "--rdzv-endpoint", "a", "--master-addr", "b"}, "--master-addr has no effect"},
+      {{"-n", "1", "--rdzv-endpoint", "a:1", "--master-port", "2"}, "--master-port has no effect"},
+      {{"-n", "1", "-x", "MASTER_PORT=1"}, "-x MASTER_PORT has no effect"},
+      {{"-n", "1", "-x", "TACIT_MIN_RANKS=1"}, "use --min-ranks"},
+      {{"-n", "1", "--ssh", "rsh"}, "--ssh has no effect"},
+      {{"-H", "localhost", "--remote-tacit", "/opt/tacit"}, "--remote-tacit has no effect"},
+      {{"-H", "a", "--ssh", "rsh", "--ssh-port", "22"}, "--ssh-port has no effect"},
   };
   for (const auto& [flags, part] : cases) {
     LauncherProcess job(flags, "true");

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cstring>
 #include <filesystem>
+#include <set>
 #include <sstream>
 
 #include "backends/interface.h"
@@ -93,6 +94,8 @@ launch::Settings resolve_settings(const LaunchFlags& flags) {
   settings.hosts = resolve_hosts(flags);
   if (!flags.endpoint.empty()) {
     const HostPort endpoint = parse_host_port("--rdzv-endpoint", flags.endpoint);
+    if (endpoint.port && settings.master_port)
+      fail("launch: --master-port has no effect, because --rdzv-endpoint includes a port");
     settings.master_address = endpoint.host;
     if (endpoint.port) settings.master_port = *endpoint.port;
   }
@@ -117,6 +120,64 @@ int resolve_min_ranks(const LaunchFlags& flags, const std::vector<std::string>& 
   return size > 2 && flags.settings.max_restarts == 0 ? size / 2 + 1 : 0;
 }
 
+// Returns the variables whose values the launcher chooses for each process.
+std::set<std::string> reserved_variables(const launch::Settings& settings) {
+  if (settings.sites > 0)
+    return {"TACIT_SITE", "TACIT_SITE_IFNAME", "TACIT_PORT", "TACIT_ADVERTISE", "TACIT_JOIN"};
+  return {"MASTER_ADDR", "MASTER_PORT",      "RANK",       "WORLD_SIZE",
+          "LOCAL_RANK",  "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"};
+}
+
+// Throws Error for a variable in -x that the launcher would overwrite.
+void reject_overwritten_variables(const LaunchFlags& flags, const launch::Settings& settings) {
+  std::set<std::string> reserved = reserved_variables(settings);
+  if (!flags.interface.empty()) reserved.insert(interface_variables.begin(), interface_variables.end());
+  for (const std::string& assignment : flags.variables) {
+    const std::string name = assignment.substr(0, assignment.find('='));
+    if (name == "TACIT_MIN_RANKS") fail("launch: -x {} has no effect; use --min-ranks", name);
+    if (reserved.contains(name))
+      fail("launch: -x {} has no effect, because the launcher sets that variable", name);
+  }
+}
+
+// Throws Error for a flag that would have no effect on this job.
+void reject_unused_flags(const LaunchFlags& flags, const launch::Settings& settings,
+                         const launch::Plan& plan) {
+  const auto reject = [&flags](std::initializer_list<const char*> names, const char* reason) {
+    for (const char* name : names) {
+      if (flags.app->count(name) > 0) fail("launch: {} has no effect, because {}", name, reason);
+    }
+  };
+  if (settings.sites > 0)
+    reject({"--master-addr", "--master-port", "--rdzv-endpoint", "--network-interface", "--node-rank"},
+           "--sites connects the sites through free ports on this machine's loopback interface");
+  if (settings.sites == 1) reject({"--mbit"}, "a single site has no link");
+  if (!flags.endpoint.empty()) reject({"--master-addr"}, "--rdzv-endpoint includes the address");
+  if (std::ranges::all_of(plan.hosts, &launch::Host::local))
+    reject({"--ssh", "--ssh-port", "--remote-tacit"}, "this launcher starts no process on another host");
+  if (std::filesystem::path(settings.ssh.front()).filename() != "ssh")
+    reject({"--ssh-port"}, "the remote shell is not ssh; include the port in --ssh");
+  if (flags.min_ranks.value_or(0) > plan.size)
+    fail("launch: --min-ranks {} exceeds the number of processes, {}", settings.min_ranks, plan.size);
+  const bool survives_failure = settings.min_ranks > 0 && settings.min_ranks < plan.size;
+  if (settings.respawns > 0 && !survives_failure)
+    reject(
+        {"--respawn"},
+        "any failure stops this job; set --min-ranks below the number of processes, or use --max-restarts");
+}
+
+// Makes the processes of a local job listen on the loopback interface, unless the user has chosen another.
+void default_to_loopback(launch::Variables& variables) {
+  for (const char* name : {"GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"}) {
+    if (!process_environment()(name)) variables.try_emplace(name, "lo");
+  }
+  // With the user's own secret, the job may be a site that other machines join.
+  const auto secret = variables.find("TACIT_SECRET");
+  const bool has_secret = secret != variables.end() && !secret->second.empty();
+  if (!has_secret && !variables.contains("TACIT_SECRET_FILE"))
+    variables.try_emplace("TACIT_SITE_IFNAME", "lo");
+}
+
 // Opens /dev/null for each closed standard stream. Otherwise a pipe could reuse the descriptor and receive
 // everything that is printed.
 void ensure_standard_streams() {
@@ -133,8 +194,12 @@ void execute(const LaunchFlags& flags) {
   launch::Settings settings = resolve_settings(flags);
   const launch::Plan plan = launch::make_plan(settings);
   settings.min_ranks = resolve_min_ranks(flags, settings.command, plan.size);
+  reject_unused_flags(flags, settings, plan);
+  reject_overwritten_variables(flags, settings);
   settings.variables["TACIT_MIN_RANKS"] = std::to_string(settings.min_ranks);
   if (settings.master_address.empty()) settings.master_address = master_address(plan, flags);
+  const bool is_local = plan.groups == 1 && plan.hosts.front().local;
+  if (is_local && is_loopback_host(settings.master_address)) default_to_loopback(settings.variables);
   // Exit with the code of the first rank that failed.
   std::exit(launch::launch(settings, plan));
 }

@@ -66,6 +66,7 @@ std::vector<Variables> connect_sites(const Settings& settings) {
     const int advertised = bytes_per_s > 0 ? start_slow_link(port, bytes_per_s) : port;
     sites.push_back(
         {{"TACIT_SITE", fmt::format("local{}", sites.size())},
+         {"TACIT_SITE_IFNAME", "lo"},
          {"TACIT_PORT", std::to_string(port)},
          {"TACIT_ADVERTISE", fmt::format("127.0.0.1:{}", advertised)},
          {"TACIT_JOIN", sites.empty() ? "" : sites.front().at("TACIT_ADVERTISE")},
@@ -407,8 +408,7 @@ int launch(const Settings& settings, const Plan& plan) {
     return word.find(site_placeholder) != std::string::npos;
   };
   if (settings.sites > 1 && std::ranges::none_of(settings.command, names_site))
-    output.log(
-        "the sites will overwrite each other's files, unless their paths differ, as in --out run-{site}");
+    output.log("the sites share one directory; to give each its own files, use paths such as run-{site}");
   for (int restart = 0;; ++restart) {
     Attempt attempt(settings, plan, output, signals);
     const int code = attempt.run(restart);

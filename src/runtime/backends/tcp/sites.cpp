@@ -61,6 +61,15 @@ void require_secret_if_remote(const Secret& secret, const std::vector<Endpoint>&
     fail("connecting to a site on another host requires the job's secret: {}", secret_hint);
 }
 
+// Returns the address on which a site listens. Without a secret, it must not accept other hosts.
+std::string choose_listen_address(const JobSettings& settings, const Secret& secret) {
+  if (!secret.provided) return "127.0.0.1";
+  std::string filter = settings.interface;
+  if (filter.empty()) filter = settings.environment("TACIT_SITE_IFNAME").value_or("");
+  if (filter.empty()) return Listener::all_interfaces;
+  return choose_external_interface(filter).address;
+}
+
 void check_name(const char* label, const std::string& name) {
   const auto is_valid = [](unsigned char c) {
     return std::isalnum(c) != 0 ||
@@ -168,8 +177,10 @@ class SiteRendezvous final : public Rendezvous {
     return std::ranges::count(members_.generation().members, rank) > 0;
   }
   [[nodiscard]] double handshake_s() const { return std::max(dial_s, settings_.heartbeat_timeout_s); }
+  [[nodiscard]] std::string describe_listener() const;
   [[nodiscard]] std::string job_status() const;
 
+  const std::string listen_address_ = choose_listen_address(settings_, secret_);
   const std::vector<Endpoint> seeds_ = resolve_endpoints(settings_.site->join, "join", default_site_port);
   std::mutex downloads_mutex_;
   std::vector<std::unique_ptr<PeerConnection>> downloads_;  // that have not been accepted yet
@@ -192,14 +203,10 @@ class SiteRendezvous final : public Rendezvous {
 SiteRendezvous::SiteRendezvous(const Context& context) : Rendezvous(context) {
   const SiteSettings& site = *settings_.site;
   require_secret_if_remote(secret_, seeds_, !site.advertise.empty());
-  const std::string address = !secret_.provided ? "127.0.0.1"
-                              : settings_.interface.empty()
-                                  ? Listener::all_interfaces
-                                  : choose_external_interface(settings_.interface).address;
   // Without an explicit port, further sites on one host take the following ones.
   const int ports = site.port == 0 && identity_.rank > 0 ? max_sites : 1;
   loop_.run([&] {
-    listener_ = make_listener(address, site.port == 0 ? default_site_port : site.port, ports);
+    listener_ = make_listener(listen_address_, site.port == 0 ? default_site_port : site.port, ports);
     endpoint_ = {"", listener_->port()};
   });
   if (!site.advertise.empty())
@@ -532,20 +539,25 @@ std::string SiteRendezvous::exchange_status(const std::string& report) {
   return status;
 }
 
+std::string SiteRendezvous::describe_listener() const {
+  const int port = listener_->port();
+  if (!secret_.provided) return fmt::format("port {} of this host only, because no secret is set", port);
+  if (listen_address_ == Listener::all_interfaces) return fmt::format("port {}", port);
+  return format_endpoint(listen_address_, port);
+}
+
 std::string SiteRendezvous::job_status() const {
   const Hello own = policy_.hello();
-  ordered_json status = {
-      {"job_name", job_name_},
-      {"rank", identity_.rank},
-      {"listener", fmt::format("port {}{}", listener_->port(),
-                               secret_.provided ? "" : " of this host only, because no secret is set")},
-      {"is_running", own.started_ms > 0 && own.purpose == ConnectionKind::join},
-      {"generation", members_.generation().number},
-      {"coordinator", own.coordinator_rank},
-      {"has_quorum", own.has_quorum},
-      {"rejected", listener_->rejection_summary()},
-      {"other_jobs", mismatches_},
-      {"sites", ordered_json::array()}};
+  ordered_json status = {{"job_name", job_name_},
+                         {"rank", identity_.rank},
+                         {"listener", describe_listener()},
+                         {"is_running", own.started_ms > 0 && own.purpose == ConnectionKind::join},
+                         {"generation", members_.generation().number},
+                         {"coordinator", own.coordinator_rank},
+                         {"has_quorum", own.has_quorum},
+                         {"rejected", listener_->rejection_summary()},
+                         {"other_jobs", mismatches_},
+                         {"sites", ordered_json::array()}};
   for (int rank = 0; rank < max_sites; ++rank) {
     const Member& member = members_.member(rank);
     if (member.host.empty()) continue;
@@ -638,7 +650,8 @@ JobSettings parse_site_settings(Args& args) {
       args.flag("may_start", true, "Whether a site without `join` starts its job if that is not running");
   const auto rank =
       static_cast<int>(args.integer("rank", -1, "Rank that this site has had", between(-1, max_sites - 1)));
-  settings.interface = args.text("interface", "", "Network interface to listen on; empty means all");
+  settings.interface =
+      args.text("interface", "", "Network interface to listen on; empty means TACIT_SITE_IFNAME, or all");
   settings.start_timeout_s =
       args.number("start_timeout_s", 10, "Seconds to look for the coordinator", greater_than(0));
   settings.timeout_s =

@@ -170,7 +170,10 @@ std::string ControlEndpoint::timeout_message() const {
 }
 
 std::string ControlEndpoint::disconnect_message(int rank, const std::string& reason) const {
-  return fmt::format("{} has died or is unreachable: {}", members_.describe_rank(rank), reason);
+  std::string message = members_.describe_rank(rank) + " has died or is unreachable";
+  // Between sites, the reason is usually a TLS error such as "stream truncated", which suggests corruption.
+  if (!members_.is_open()) message += ": " + reason;
+  return message;
 }
 
 std::string ControlEndpoint::last_status_suffix(const std::vector<int>& ranks) const {

@@ -325,9 +325,11 @@ void TcpTransport::Connection::on_error(const std::error_code& error) {
   const std::string pending =
       receive_queue_.describe_pending(reading_ == Reading::parsing ? 0 : reader_.partial_bytes());
   lock.unlock();
-  if (!known)
-    transport_.report_failure(peer_,
-                              fmt::format("its connection was lost ({}): {}", error.message(), pending));
+  if (known) return;
+  std::string message = "its connection was lost";
+  // Sites recover from this, so the state of the transfer does not help the user.
+  if (!transport_.members_.is_open()) message += fmt::format(" ({}): {}", error.message(), pending);
+  transport_.report_failure(peer_, message);
 }
 
 TcpTransport::TcpTransport(EventLoop& loop, Membership& members, ConnectionProvider& provider,

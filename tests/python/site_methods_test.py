@@ -16,14 +16,15 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import job
 import tacit.torch
-from sites import free_port, wait_until
+from sites import Cluster, free_port, wait_until
+from tacit.torch._sites import _padding
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from key import Key
 
 STEPS, LR, MOMENTUM, START = 48, 0.02, 0.5, 3.0
-# Three chunks of the sparse codec; the simulator has no padding.
-SHAPES = [(301, 200), (37,), (50, 9, 200), (1, 333)]
+# Three chunks of the sparse codec, and a tensor so small that `auto` pads it.
+SHAPES = [(301, 200), (7,), (50, 9, 200), (1, 333)]
 SIZE = sum(int(np.prod(shape)) for shape in SHAPES)
 PAPERS = {
     "gossip-pga": {},
@@ -49,10 +50,13 @@ LAYOUTS = {
 }
 
 
-def fit_quadratic(directory, index, recipe, layout="replicated", shapes=SHAPES, **options):
+def fit_quadratic(
+    directory, index, recipe, layout="replicated", shapes=SHAPES, gap_size=None, **options
+):
     """Train like a node of the simulator's `quadratic` task.
 
-    Save the model, and return the losses and the job's last step.
+    Save the model, and return the losses and the job's last step. A `gap_size` replaces the site's
+    padding with two parameters of that many zeros around the tiny tensor.
     """
 
     def distribute(tensor):
@@ -77,9 +81,16 @@ def fit_quadratic(directory, index, recipe, layout="replicated", shapes=SHAPES, 
         distribute(part.view(p.shape))
         for part, p in zip(center.split([p.numel() for p in model]), model)
     ]
-    optimizer, losses = torch.optim.SGD(model.parameters(), LR, MOMENTUM), []
+    parameters = list(model)
+    if gap_size is not None:
+        _padding._MAX_TINY_SIZE = 0
+    if gap_size:
+        for position in (1, 3):
+            parameters.insert(position, torch.nn.Parameter(distribute(torch.zeros(gap_size))))
+    optimizer = torch.optim.SGD(parameters, LR, MOMENTUM)
+    losses = []
     with tacit.torch.Site(
-        model,
+        torch.nn.ParameterList(parameters),
         optimizer,
         tacit.Recipe(**recipe),
         batch_size=6 // (ranks or 1),
@@ -171,16 +182,18 @@ def test_three_sites_match_the_simulator(cluster, method):
     assert (model - expected).norm() < 1e-4 * expected.norm()
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_sharded_state_follows_the_update_rule_of_the_simulator(cluster, layout):
-    """The plans change the slices of the message, and so the chunks that each rank owns."""
+def replaying_recipe(directory):
+    """Return `auto` with fixed plans.
+
+    They change the slices of the message, and so the chunks that each rank owns.
+    """
     plans = [
         (0, 2, 0.5, True, False),
         (12, 2, 1, True, True),
         (24, 1, 4, False, False),
         (32, 2, 0.25, True, False),
     ]
-    (cluster.directory / "plans.jsonl").write_text(
+    (directory / "plans.jsonl").write_text(
         "".join(
             json.dumps(
                 {
@@ -192,17 +205,33 @@ def test_sharded_state_follows_the_update_rule_of_the_simulator(cluster, layout)
             for plan in plans
         )
     )
-    recipe = {"base": "auto", "schedule": f'auto(replay="{cluster.directory / "plans.jsonl"}")'}
-    options = (
-        {"ranks": 2, "layout": layout},
-        {},
-        {"ranks": 3, "layout": layout, "state_location": "device"},
-    )
-    (_, expected), (_, losses) = (
-        simulate(cluster.directory, **recipe),
-        train_sites(cluster, recipe, options),
-    )
+    return {"base": "auto", "schedule": f'auto(replay="{directory / "plans.jsonl"}")'}
+
+
+def sharded_sites(layout, **options):
+    return [
+        {"ranks": 2, "layout": layout, **options},
+        options,
+        {"ranks": 3, "layout": layout, "state_location": "device", **options},
+    ]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_sharded_state_follows_the_update_rule_of_the_simulator(cluster, layout):
+    """The simulator has no padding, which the next test covers."""
+    recipe = replaying_recipe(cluster.directory)
+    _, expected = simulate(cluster.directory, **recipe)
+    _, losses = train_sites(cluster, recipe, sharded_sites(layout, gap_size=0))
     assert losses == pytest.approx(expected, rel=2e-4)  # rounding changes which elements are sent
+
+
+def test_the_padding_of_a_tiny_tensor_equals_parameters_that_stay_zero(cluster, tmp_path_factory):
+    recipe = replaying_recipe(cluster.directory)
+    padded, _ = train_sites(cluster, recipe, sharded_sites("rows"))
+    gap_size = SIZE // 200  # the two gaps add 1% to the model
+    with Cluster(tmp_path_factory.mktemp("explicit"), **cluster.options) as other:
+        expected, _ = train_sites(other, recipe, sharded_sites("rows", gap_size=gap_size))
+    assert torch.equal(padded, expected)
 
 
 @pytest.mark.parametrize(

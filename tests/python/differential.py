@@ -110,7 +110,7 @@ class Tacit(Side):
             model,
             optimizer,
             batch_size=8,
-            port=free_port(),
+            port=free_port() if s.sites or s.is_one_site else None,
             lockstep=True,
             scaler=scaler,
             state=state,

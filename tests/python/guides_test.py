@@ -216,7 +216,9 @@ class TestPyTorchGuide:
         assert first["optimizer"]["param_groups"][0]["lr"] == 0.02 / 8
 
     @runs(script="dist.destroy_process_group", command="python3 train.py")
-    def test_first_script(self, script, command):
+    def test_first_script(self, script, command, monkeypatch):
+        if "TACIT_BACKEND" in command:
+            monkeypatch.delenv("TACIT_PORT")
         pathlib.Path("train.py").write_text(script)
         shell(command)
         assert_has_converged("model.pt")
@@ -258,6 +260,7 @@ class TestPyTorchGuide:
     @runs(save="torch.save(checkpoint", resume="checkpoint = torch.load(")
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
+        monkeypatch.delenv("TACIT_PORT")
         assert_trains(
             "site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)",
             "train()",

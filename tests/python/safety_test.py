@@ -327,7 +327,7 @@ def test_a_nan_gradient_is_skipped():
 def test_weights_cannot_be_loaded_as_an_update(model, backend):
     other = make_model(seed=5)
     with (
-        Run("diloco", model, backend=backend, port=free_port()).site,
+        Run("diloco", model, backend=backend, port=None if backend else free_port()).site,
         pytest.raises(tacit.ConfigError, match="before creating"),
     ):
         model.load_state_dict(other.state_dict())
@@ -682,7 +682,13 @@ def test_a_step_that_calls_that_of_its_base_class_counts_once(model, backend):
             super().step()
 
     with (
-        Run("local", model, Derived(model.parameters(), 0.1), backend=backend, port=free_port())
+        Run(
+            "local",
+            model,
+            Derived(model.parameters(), 0.1),
+            backend=backend,
+            port=None if backend else free_port(),
+        )
         .train(3)
         .site as site
     ):

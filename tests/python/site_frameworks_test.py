@@ -277,7 +277,7 @@ def ray_workers(site):
 def test_ray_restarts_a_first_site_without_a_checkpoint_into_its_job(cluster):
     # Pauses before its first checkpoint.
     first = cluster.add("a", program=[EXAMPLES / "with_ray.py", "--min-sites=2"])
-    wait_until(lambda: "training is paused" in first.output, 300, cluster.describe)
+    wait_until(lambda: "waiting to start" in first.output, 300, cluster.describe)
     os.kill(max(ray_workers(first)), signal.SIGKILL)
     wait_until(lambda: first.output.count("has started job") == 2, 300, cluster.describe)
     assert len(set(re.findall(r"has started job (\S+) at sample 0", first.output))) == 1

@@ -81,6 +81,7 @@ def overflow_on_one_host(method, fused):
     """
     model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
+    tacit.torch.Options.stall_timeout_s = 1  # in lockstep, a launch accepts only the default
     with tacit.torch.Site(
         model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1, scaler=scaler
     ) as site:

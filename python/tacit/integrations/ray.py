@@ -59,7 +59,8 @@ def prepare_site(
     options.setdefault("state", saved.get("site"))
     # Take a name even if it is unused, so that later sites keep their names after a restart.
     default_name = _next_job_name()
-    starts_job = not options.get("join", os.environ.get("TACIT_JOIN"))
+    has_backend = options.get("backend", os.environ.get("TACIT_BACKEND"))
+    starts_job = not (has_backend or options.get("join", os.environ.get("TACIT_JOIN")))
     if starts_job and not options["state"] and not os.environ.get("TACIT_JOB_NAME"):
         options.setdefault("job_name", default_name)
     site = Site(model, optimizer, **options)

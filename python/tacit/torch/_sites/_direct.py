@@ -17,6 +17,7 @@ from .._replica._replica import find_unused
 from ._batches import Share
 from ._driver import Driver, Progress, Script
 from ._model import Snapshot
+from ._options import has_own_timeout
 from ._random import Order
 from ._reports import Reports
 
@@ -44,7 +45,7 @@ class DirectDriver(Driver):
         self.session = script.make_session(
             backend=None if options.backend in ("", "torch") else options.backend,
             steps=script.steps,
-            timeout_s=None if "timeout_s" in options.backend else options.timeout_s,
+            timeout_s=None if has_own_timeout(options.backend) else options.timeout_s,
             output_dir=options.output_dir,
             log_every=options.log_every,
             resumed_step=saved.get("session_steps"),

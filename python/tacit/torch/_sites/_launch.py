@@ -17,7 +17,7 @@ from ..._errors import ConfigError, inform, warn
 from ..._session import Session
 from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
-from ._options import Options
+from ._options import Options, check_backend_options, reject_options
 
 _COUNTED_STEPS = 8
 _RUNS_STEP_HOOKS = torch.optim.Optimizer.profile_hook_step(print).__code__
@@ -53,10 +53,12 @@ class Launch:
                 "WORLD_SIZE" not in os.environ or int(os.environ.get("TACIT_MIN_RANKS") or 0) > 0
             )
             if options.backend == "torch" or not self.has_backend:
-                dist.init_process_group("gloo")
+                _init_process_group()
                 _own_groups.add(dist.group.WORLD)
         elif not is_independent and dist.group.WORLD in _own_groups:
             unit = unit or "process"
+        if self.has_backend:
+            check_backend_options(options)
         unit = "process" if self.has_backend else unit
         self.is_distributed = dist.is_initialized() and dist.group.WORLD not in _own_groups
         self.world = Ranks()
@@ -84,6 +86,8 @@ class Launch:
                 "a launch with TACIT_SITE or TACIT_JOIN is one site, so it cannot be divided; "
                 "set them on all of its hosts or on none, and do not set TACIT_SITE_PER"
             )
+        if self.is_divided and options.batch == "grow":
+            reject_options(options, ["batch"], "the sites of one launch keep the script's steps")
         if (
             not self.world.agree(host)
             and self.count == 1
@@ -113,6 +117,9 @@ class Launch:
         host, first_port, secret = self.world.broadcast(
             (host, port, None if has_secret else secrets.token_hex(32))
         )
+        is_local = all(self.world.gather(_is_on_one_host(self.world.size)))
+        if is_local:
+            host = "127.0.0.1"
         if secret:
             os.environ["TACIT_SECRET"] = secret
         if self.world.rank == 0 and dist.group.WORLD not in _own_groups:
@@ -123,8 +130,43 @@ class Launch:
         return {
             "name": f"{socket.gethostname()[:40]}-rank{self.ranks.members[0]}",
             "port": port,
+            "interface": "lo" if is_local else "",
             "join": "" if is_first else f"{f'[{host}]' if ':' in host else host}:{first_port}",
         }
+
+
+def _has_loopback_master() -> bool:
+    return os.environ.get("MASTER_ADDR") in ("127.0.0.1", "localhost")
+
+
+def _is_on_one_host(world_size: int) -> bool:
+    """Return whether the launcher's variables show that all ranks run on this host.
+
+    Equal host names would not prove that, because cloned machines and containers may share one.
+    """
+    return _has_loopback_master() or os.environ.get("LOCAL_WORLD_SIZE") == str(world_size)
+
+
+def _init_process_group() -> None:
+    """Create the default group. In a local launch, its store listens on loopback only."""
+    launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    serves_store = os.environ.get("RANK") == "0" and not launcher_has_store
+    port = int(os.environ.get("MASTER_PORT") or 0)
+    store = None
+    if serves_store and port and _has_loopback_master():
+        # PyTorch would listen on all interfaces, but it reuses a multi-tenant server on its port.
+        listener = socket.create_server(("127.0.0.1", port))
+        store = dist.TCPStore(
+            "127.0.0.1",
+            port,
+            is_master=True,
+            wait_for_workers=False,
+            multi_tenant=True,
+            master_listen_fd=listener.detach(),
+            use_libuv=False,  # some builds of PyTorch lack it
+        )
+    dist.init_process_group("gloo")
+    del store  # the group now keeps the server alive
 
 
 class EmptySteps:

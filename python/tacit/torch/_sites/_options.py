@@ -2,7 +2,8 @@
 
 import dataclasses
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
 import torch
@@ -18,6 +19,7 @@ _VARIABLES = {
     "per": "TACIT_SITE_PER",
     "backend": "TACIT_BACKEND",
     "batch": "TACIT_BATCH",
+    "min_sites": "TACIT_MIN_SITES",
 }
 _INTEGER_VARIABLES = {"min_sites": "TACIT_MIN_SITES", "part_multiple": "TACIT_PART_MULTIPLE"}
 
@@ -26,7 +28,8 @@ _INTEGER_VARIABLES = {"min_sites": "TACIT_MIN_SITES", "part_multiple": "TACIT_PA
 class Options:
     """The further keyword arguments of `Site`.
 
-    Those that describe the launch usually come from environment variables.
+    Those that describe the launch usually come from environment variables. An option that would
+    have no effect in the launch raises `ConfigError`.
 
     Args:
         join: The address of any other site as "HOST[:PORT]", or several separated by commas.
@@ -112,26 +115,48 @@ class Options:
                 "`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got "
                 f"{self.batch!r}"
             )
-        if self.backend and (
-            self.join
-            or self.name
-            or self.per not in ("", "process")
-            or self.state_location == "device"
-        ):
+        if self.state_location not in (None, "host", "device"):
             raise ConfigError(
-                f"with the backend {self.backend}, each process of one launch is a site with its "
-                "state on the host; do not set TACIT_JOIN, TACIT_SITE, TACIT_SITE_PER or "
-                "state_location"
+                f"state_location must be 'host' or 'device', got {self.state_location!r}"
             )
-        if self.backend and (self.min_sites, self.streams, self.heartbeat_timeout_s) != (
-            1,
-            1,
-            Options.heartbeat_timeout_s,
-        ):
-            raise ConfigError(
-                "a backend takes min_ranks, streams and heartbeat_timeout_s in its spec, as in "
-                "'tcp(min_ranks=2)'"
-            )
+        if self.max_norm < 0:
+            raise ConfigError(f"max_norm must not be negative, got {self.max_norm}")
+        if self.backend:
+            check_backend_options(self)
+
+
+def reject_options(options: Options, names: Iterable[str], reason: str) -> None:
+    """Raise ConfigError if one of the named options differs from its default."""
+    for name in names:
+        value = getattr(options, name)
+        if value not in (getattr(Options, name), ""):
+            variable = f" ({_VARIABLES[name]})" if name in _VARIABLES else ""
+            raise ConfigError(f"{name}={value!r}{variable} has no effect, because {reason}")
+
+
+def check_backend_options(options: Options) -> None:
+    """Raise ConfigError for an option that a backend would ignore."""
+    backend = f"the backend {options.backend}" if options.backend else "this launch's backend"
+    unused = ["join", "name", "job_name", "advertise"]
+    if options.per != "process":
+        unused.append("per")
+    reject_options(options, unused, f"{backend} makes each process of one launch a site")
+    if options.state_location == "device":
+        reject_options(options, ["state_location"], f"{backend} keeps its state on the host")
+    reject_options(
+        options,
+        ["port", "min_sites", "streams", "heartbeat_timeout_s"],
+        "a backend takes port, min_ranks, streams and heartbeat_timeout_s in its spec, as in "
+        "'tcp(min_ranks=2)'",
+    )
+    reject_options(options, ["stall_timeout_s"], f"{backend} waits for `timeout_s`")
+    if has_own_timeout(options.backend):
+        reject_options(options, ["timeout_s"], f"{backend} has its own")
+
+
+def has_own_timeout(backend: str) -> bool:
+    """Return whether a backend's spec sets `timeout_s`."""
+    return re.search(r"\btimeout_s\b", backend) is not None
 
 
 def parse_options(arguments: Mapping[str, Any]) -> Options:

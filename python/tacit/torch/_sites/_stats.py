@@ -59,8 +59,9 @@ def summarize(stats: Mapping[str, float]) -> list[str]:
     if "estimated_speedup" in stats:
         lines.append(
             f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast "
-            f"as its fastest site would alone, at {_rounded(stats['site_samples_per_s'])} "
-            "samples/s"
+            "as its fastest site would alone, assuming that it would still compute "
+            f"{_rounded(stats['site_samples_per_s'])} samples/s. Whole batches and unshared "
+            "hardware are often faster, so also time the script alone"
         )
     return lines
 

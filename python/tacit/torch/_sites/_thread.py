@@ -427,7 +427,10 @@ class SiteThread:
                     isinstance(error, PeerLostError) or time.monotonic() > quiet_until_s
                 ):
                     reported.add(self._problem)
-                    warn(f"trying to join the job: {error}")
+                    if is_rejoining or isinstance(error, PeerLostError):
+                        warn(f"trying to join the job: {error}")
+                    else:  # sites may start in any order
+                        inform(f"waiting for the job to start ({error})")
                 time.sleep(POLL_S)
             except Error as error:
                 if not (self._is_finishing or self._has_ended):

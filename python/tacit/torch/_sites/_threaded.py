@@ -20,6 +20,7 @@ from ._division import Batch, Division, Work
 from ._driver import Driver, Progress, Script
 from ._lockstep import Arrival, LockstepThread
 from ._model import SiteModel, Snapshot
+from ._options import reject_options
 from ._preemption import EXIT_CODE, Preemption
 from ._random import Order
 from ._reports import Reports, expects_order
@@ -54,6 +55,10 @@ class ThreadedDriver(Driver):
         if MethodFlag.LOCKSTEP not in self._method:
             self._method &= ~MethodFlag.GRADIENTS
         self.in_lockstep = options.lockstep or MethodFlag.LOCKSTEP in self._method
+        if self.in_lockstep and self._shares_launcher:
+            reject_options(
+                options, ["stall_timeout_s"], "sites of one launch in lockstep wait for `timeout_s`"
+            )
         self.reads_gradients = MethodFlag.GRADIENTS in self._method
         self._model = SiteModel(
             self._replica, self._ranks, self._method, samples, options.state_location
@@ -404,7 +409,10 @@ class ThreadedDriver(Driver):
             and self._has_joined
         ):
             reported.add(obstacle)
-            warn(f"training is paused, because {obstacle}")
+            if self._has_stepped or not thread.status["has_quorum"]:
+                warn(f"training is paused, because {obstacle}")
+            else:
+                inform(f"waiting to start, because {obstacle}")
         if obstacle and self.progress.sites and thread.clock.now() > self._deadline_s:
             raise TimeoutError(
                 f"training was paused for {self._script.options.timeout_s:g} s, because {obstacle}"

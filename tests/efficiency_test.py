@@ -12,7 +12,7 @@ import unittest
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "bench/efficiency"))
 
-from runs import Cache, complete, execute
+from runs import Cache, complete, execute, print_repeated_runs
 from study import Estimate, Study, dry_run, summarize, time_to
 from workloads import Workload
 
@@ -92,9 +92,23 @@ class Caching(unittest.TestCase):
         )
 
         self.executed.clear()
-        Cache(self.file).drop("method auto")
+        Cache(self.file).expire("method auto")
         self.benchmark()
         self.assertEqual([command.split()[3] for command in self.executed], ["auto"] * 3)
+
+    def test_keeps_every_run_and_reports_median_and_range(self):
+        for time_s in (30, 10, 10, 14):
+            before = self.file.read_text()
+            Cache(self.file).expire("^timed$")
+            self.assertNotIn("timed", Cache(self.file).results)
+            Cache(self.file).add("timed", {"time_s": time_s})
+            self.assertTrue(self.file.read_text().startswith(before))
+        cache = Cache(self.file)
+        self.assertEqual(cache.results["timed"], {"time_s": 14})
+        self.assertTrue(all(run.revision and run.date for run in cache.history))
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            print_repeated_runs(cache)
+        self.assertIn("| timed | 4 | time_s 12 (10–30) |", output.getvalue())
 
     def test_returns_divergence_and_rejection_as_results(self):
         self.assertEqual(

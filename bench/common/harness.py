@@ -19,7 +19,7 @@ def parse_with_cache(parser, name):
     parser.add_argument(
         "--rerun",
         metavar="PATTERN",
-        help="drop the results whose key matches this regular expression",
+        help="repeat the runs whose key matches this regular expression",
     )
     parser.add_argument(
         "--results",

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import corpora
 from report import COLORS, chart, print_table
-from runs import Cache, complete, estimate, execute
+from runs import Cache, complete, estimate, execute, print_repeated_runs
 from study import Study, dry_run
 from workloads import WORKLOADS
 
@@ -39,7 +39,7 @@ def parse_arguments():
     parser.add_argument(
         "--rerun",
         metavar="PATTERN",
-        help="drop the results whose command line matches this regular expression",
+        help="repeat the runs whose command line matches this regular expression",
     )
     parser.add_argument(
         "--jobs",
@@ -86,7 +86,8 @@ def count_parameters(names, cache):
                 sys.exit(
                     f"Cannot run {name} with data/ = {os.environ['TACIT_DATA']}: {result['error']}"
                 )
-            cache.add(dry_run(workload), result)
+            if cache.results.get(dry_run(workload)) != result:
+                cache.add(dry_run(workload), result)
 
 
 def main():
@@ -118,7 +119,7 @@ def main():
         }
 
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
     if not arguments.report:
         count_parameters(names, cache)
         print(f"To do: {estimate(plan(), arguments.jobs)}", flush=True)
@@ -131,6 +132,7 @@ def main():
         (charts / f"{study.name}.svg").write_text(
             chart(f"{study.name}, {study.workload.nodes} workers", rows, ratios)
         )
+    print_repeated_runs(cache)
     print(f"\nCharts are in {charts}.")
     if missing := plan():
         print(

@@ -1,10 +1,13 @@
-"""Runs tacit commands and caches their results."""
+"""Runs tacit commands and keeps their results."""
 
+import collections
 import json
 import os
 import re
+import statistics
 import subprocess
 import tempfile
+import time
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
@@ -20,16 +23,30 @@ class Request(NamedTuple):
     ready: bool  # false while the command depends on unfinished tuning
 
 
-class Cache:
-    """Results by command line, stored as JSON Lines.
+class Run(NamedTuple):
+    command: str
+    revision: str
+    date: str
+    result: dict
 
-    Looking up an absent result adds it to `missing`.
+
+class Cache:
+    """Every run of a benchmark, in a JSON Lines file that only grows.
+
+    Attributes:
+        history: All runs, oldest first.
+        results: The latest result of each command, unless it has expired.
+        missing: The requests for which `get` has found no result.
     """
 
     def __init__(self, file):
-        self.file, self.missing = file, {}
-        entries = map(json.loads, file.read_text().splitlines() if file.exists() else [])
-        self.results = {entry.pop("command"): entry for entry in entries}
+        self.file = file
+        self.history = []
+        self.results = {}
+        self.missing = {}
+        self._revision = current_revision()
+        for line in file.read_text().splitlines() if file.exists() else []:
+            self._load(json.loads(line))
 
     def get(self, command, request):
         if command not in self.results:
@@ -39,21 +56,78 @@ class Cache:
         return self.results.get(command)
 
     def add(self, command, result):
-        if self.results.get(command) != result:
-            self.results[command] = result
-            with self.file.open("a") as file:
-                file.write(self._line(command))
+        date = time.strftime("%Y-%m-%d", time.gmtime())
+        self._append({"command": command, "revision": self._revision, "date": date, **result})
 
-    def drop(self, pattern):
-        self.results = {
-            command: result
-            for command, result in self.results.items()
-            if not re.search(pattern, command)
-        }
-        self.file.write_text("".join(map(self._line, self.results)))
+    def expire(self, pattern):
+        """Makes the matching commands run again, even after an interruption. Keeps their runs."""
+        for command in list(self.results):
+            if re.search(pattern, command):
+                self._append({"command": command, "expired": True})
 
-    def _line(self, command):
-        return json.dumps({"command": command, **self.results[command]}) + "\n"
+    def all_results(self, command):
+        return [run.result for run in self.history if run.command == command]
+
+    def _append(self, entry):
+        with self.file.open("a") as file:
+            file.write(json.dumps(entry) + "\n")
+        self._load(entry)
+
+    def _load(self, entry):
+        command = entry.pop("command")
+        if entry.get("expired"):
+            self.results.pop(command, None)
+            return
+        revision = entry.pop("revision")
+        date = entry.pop("date")
+        self.history.append(Run(command, revision, date, entry))
+        self.results[command] = entry
+
+
+def current_revision():
+    """Returns the checkout's commit, marked as dirty if any file but the results has changed."""
+
+    def git(*arguments):
+        command = ["git", "-C", Path(__file__).resolve().parents[2], *arguments]
+        return subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL).strip()
+
+    try:
+        commit = git("rev-parse", "--short=8", "HEAD")
+        changes = git("diff", "--name-only", "HEAD", "--", ":!bench/results")
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+    return f"{commit}-dirty" if changes else commit
+
+
+def median_and_range(values, spec):
+    """Formats values as in "310 (277–350)". Omits a range whose ends look the same."""
+    values = sorted(values)
+    median = format(statistics.median(values), spec)
+    low = format(values[0], spec)
+    high = format(values[-1], spec)
+    return median if low == high else f"{median} ({low}–{high})"
+
+
+def print_repeated_runs(cache):
+    """Prints the median and range of each number that has been measured more than once."""
+    rows = []
+    for command in cache.results:
+        results = cache.all_results(command)
+        numbers = collections.defaultdict(list)
+        for result in results:
+            for name, value in result.items():
+                if type(value) in (int, float):
+                    numbers[name].append(value)
+            if result.get("curve"):
+                time_s, loss = result["curve"][-1]
+                numbers["final time_s"].append(time_s)
+                numbers["final loss"].append(loss)
+        if len(results) > 1:
+            cells = (f"{name} {median_and_range(one, '.4g')}" for name, one in numbers.items())
+            rows.append(f"| {command} | {len(results)} | {', '.join(cells)} |")
+    if rows:
+        print("\nFigures without a range come from the latest run. These have several runs:\n")
+        print("| Measurement | Runs | Median (range) |", "| --- | --: | --- |", *rows, sep="\n")
 
 
 def execute(command):

@@ -42,7 +42,7 @@ def main():
                 "first two training batches."
             )
         for name in arguments.names:
-            experiments.result_file(name).unlink(missing_ok=True)
+            experiments.archive(name)
         experiments.run_all(experiments.without_results(), data)
     if missing := experiments.without_results():
         sys.exit(

@@ -45,6 +45,15 @@ def result_file(name):
     return RESULTS / f"{name}.json"
 
 
+def archive(name):
+    """Moves any result of an experiment to `earlier/`, so that it runs again."""
+    if result_file(name).exists():
+        directory = RESULTS / "earlier"
+        directory.mkdir(exist_ok=True)
+        now = time.strftime("%Y%m%dT%H%M%S", time.gmtime())
+        result_file(name).rename(directory / f"{name}-until-{now}.json")
+
+
 def without_results():
     """Returns the longest experiments first, which balances the cores."""
     return sorted(

@@ -18,8 +18,10 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from harness import parse_with_cache
+from runs import median_and_range
 
 RATIO, STEPS = 30, {"sft": 80, "classifier": 780}
 SLOWDOWN = 1.2  # allows for the parts of a step that are not divided, which would otherwise lower R
@@ -94,35 +96,50 @@ def measure(cache, name, command, steps, seeds, site_counts):
         )
 
 
+class Comparison(NamedTuple):
+    """The results of one seed."""
+
+    unmodified: dict
+    half: dict
+    sites: dict
+
+
+def comparisons(cache):
+    """Pairs every run of sites with the preceding baselines. Groups them by sites and script."""
+    latest = {}
+    groups = {}
+    for run in cache.history:
+        latest[run.command] = run.result
+        match = re.match(r"(\S+) (sites=(\d+)) steps=(\d+)", run.command)
+        if not match:
+            continue
+        script, variant, sites, steps = match.groups()
+        unmodified = latest[run.command.replace(variant, "unmodified")]
+        half = latest[run.command.replace(variant, "half")]
+        group = groups.setdefault((int(sites), f"{script}, {int(steps):,} steps"), [])
+        group.append(Comparison(unmodified, half, run.result))
+    return groups
+
+
+def gap_closed(comparison):
+    unmodified, half, sites = (result["loss"] for result in comparison)
+    return (half - sites) / (half - unmodified)
+
+
 def report(cache):
     print(
-        "| Script | Sites | Seeds | Unmodified | Half the steps | With sites | Gap closed | "
+        "| Script | Sites | Runs | Unmodified | Half the steps | With sites | Gap closed | "
         "Speedup |\n| --- |" + " --: |" * 7
     )
-    rows = {}
-    for key, result in cache.results.items():
-        if match := re.match(r"(\S+) (sites=(\d+)) steps=(\d+)", key):
-            runs = [
-                *(
-                    cache.results[key.replace(match[2], variant)]
-                    for variant in ("unmodified", "half")
-                ),
-                result,
-            ]
-            rows.setdefault((int(match[3]), f"{match[1]}, {int(match[4]):,} steps"), []).append(
-                runs
-            )
-    for (sites, name), seeds in sorted(rows.items()):
-        full, half, loss = (statistics.fmean(one["loss"] for one in runs) for runs in zip(*seeds))
-        speedup = (
-            f"{statistics.median(runs[0]['time_s'] / runs[2]['time_s'] for runs in seeds):.2f}"
-            if sites == 2
-            else ""
-        )
-        print(
-            f"| {name} | {sites} | {len(seeds)} | {full:.3f} | {half:.3f} | {loss:.3f} | "
-            f"{(half - loss) / (half - full):.0%} | {speedup} |"
-        )
+    for (sites, name), group in sorted(comparisons(cache).items()):
+        cells = [name, str(sites), str(len(group))]
+        for results in zip(*group):
+            cells.append(f"{statistics.median(result['loss'] for result in results):.3f}")
+        cells.append(median_and_range(map(gap_closed, group), ".0%"))
+        speedups = [one.unmodified["time_s"] / one.sites["time_s"] for one in group]
+        # More sites share the two cores, so their times mean nothing.
+        cells.append(median_and_range(speedups, ".2f") if sites == 2 else "")
+        print(f"| {' | '.join(cells)} |")
 
 
 def main():
@@ -154,7 +171,7 @@ def main():
         parser.error("another script needs --command and --steps")
     os.environ["TACIT_DATA"] = os.path.abspath(os.environ.get("TACIT_DATA", ""))
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
     for name in () if arguments.report else arguments.names:
         command = arguments.command or [
             sys.executable,

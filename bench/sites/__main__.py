@@ -27,6 +27,7 @@ import tempfile
 from pathlib import Path
 
 from harness import ROOT, download, on_hosts, parse_with_cache, slow_link
+from runs import print_repeated_runs
 
 sys.path.append(str(ROOT / "tests/python"))
 
@@ -343,10 +344,11 @@ def main():
     }:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
     for name in arguments.parts or parts:
         parts[name](cache)
         print(flush=True)
+    print_repeated_runs(cache)
 
 
 main()

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from harness import ROOT, download, launcher_for, on_hosts, parse_with_cache, slow_link
+from runs import print_repeated_runs
 
 MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
 
@@ -102,7 +103,7 @@ def main():
     if "TACIT_DATA" not in os.environ:
         sys.exit("Set TACIT_DATA to the directory that contains wikitext-2/.")
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
 
     model = download(MODEL)
     initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
@@ -132,6 +133,7 @@ def main():
         f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage "
         "over one worker."
     )
+    print_repeated_runs(cache)
 
 
 if __name__ == "__main__":

@@ -21,9 +21,11 @@ from pathlib import Path
 
 import corpora
 from harness import on_hosts, parse_with_cache, slow_link
-from study import relative_time, summarize
+from runs import median_and_range
+from study import relative_time
 from time_to_loss import describe, overran, print_table
 
+COLUMNS = ["Method", "Runs", "Loss", "Seconds", "MB sent", "Efficiency"]
 TUNING_STEPS, STEPS = 320, 960
 LRS = (0.00025, 0.0005, 0.001, 0.002)
 # Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period
@@ -45,7 +47,7 @@ def measure(cache, workload, method, hosts=1, link=(), seed=0, **setting):
                 hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config)
             ),
         )
-    return cache.results[key]
+    return {**cache.results[key], "key": key}
 
 
 def alone(cache, workload, settings):
@@ -98,10 +100,7 @@ def real(cache):
             **setting,
         )
 
-    rows = {
-        f"Synchronous, infinitely fast link, lr={lr}": curve[0],
-        "auto": on_sites("auto", STEPS),
-    }
+    rows = {"auto": on_sites("auto", STEPS)}
     diloco = min(DILOCO, key=lambda setting: on_sites("torchft", TUNING_STEPS, **setting)["loss"])
     rows[f"torchft DiLoCo, {describe(diloco)}"] = on_sites("torchft", STEPS, **diloco)
     rows |= {
@@ -114,19 +113,24 @@ def real(cache):
         f"One machine, {describe(setting)}": run
         for setting, run in zip(longer, alone(cache, "gpt-11m", longer))
     }
-    print_table(
-        ["Method", "Loss", "Seconds", "MB sent", "Efficiency"],
-        (
-            [
-                name,
-                f"{run['loss']:.3f}",
-                f"{run['time_s']:.0f}",
-                f"{run['bytes'] / 1e6:.0f}",
-                summarize([relative_time(run, curve)]),
-            ]
-            for name, run in rows.items()
-        ),
-    )
+    table = [table_row(f"Synchronous, infinitely fast link, lr={lr}", curve[:1], curve)]
+    table += [table_row(name, cache.all_results(run["key"]), curve) for name, run in rows.items()]
+    print_table(COLUMNS, table)
+
+
+def table_row(name, runs, curve):
+    efficiencies = [relative_time(run, curve) for run in runs]
+    efficiency = median_and_range((one.value for one in efficiencies), ".2f")
+    if any(one.bound for one in efficiencies):
+        efficiency += ", including bounds"
+    return [
+        name,
+        len(runs),
+        median_and_range((run["loss"] for run in runs), ".3f"),
+        median_and_range((run["time_s"] for run in runs), ".0f"),
+        median_and_range((run["bytes"] / 1e6 for run in runs), ".0f"),
+        efficiency,
+    ]
 
 
 def padded(cache):
@@ -150,18 +154,9 @@ def padded(cache):
             "The machine was too busy for the padding. Repeat with --rerun '168k method=auto "
             f"seed=({busy})'."
         )
-    efficiencies = [relative_time(run, curve) for run in runs]
-    print_table(
-        ["Seed", "Loss", "Seconds", "Seconds beyond the padding", "Efficiency"],
-        (
-            [seed, run["loss"], run["time_s"], run["overrun_s"], summarize([efficiencies[seed]])]
-            for seed, run in enumerate(runs)
-        ),
-    )
-    print(
-        f"\nMean efficiency: {summarize(efficiencies)}. Synchronous training ends at a loss of "
-        f"{curve[-1]['loss']:.3f}."
-    )
+    repeats = [one for run in runs for one in cache.all_results(run["key"]) if not overran(one)]
+    print_table(COLUMNS, [table_row("auto, five seeds", repeats, curve)])
+    print(f"\nSynchronous training ends at a loss of {curve[-1]['loss']:.3f}.")
 
 
 def main():
@@ -177,7 +172,7 @@ def main():
             "warandpeace/."
         )
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
     corpora.prepare()
     parts[arguments.part](cache)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from harness import ROOT, download, on_hosts, output_of, parse_with_cache, slow_link
+from runs import print_repeated_runs
 from study import Estimate, relative_time, summarize, time_to
 
 NODES, RTT_MS = 4, 50
@@ -179,7 +180,6 @@ class Runs:
                 raise Missing
             attempts -= 1
             print(key, file=sys.stderr)
-            self.cache.drop(re.escape(key) + "$")
             self.cache.add(key, self.execute(config))
         return self.cache.results[key]
 
@@ -436,11 +436,12 @@ def main():
     if arguments.only != "^$" and "TACIT_DATA" not in os.environ:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/.")
     if arguments.rerun:
-        cache.drop(arguments.rerun)
+        cache.expire(arguments.rerun)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
     for workload, report in reports.items():
         with unless_missing(workload):
             report(Runs(workload, cache, arguments.only))
+    print_repeated_runs(cache)
 
 
 if __name__ == "__main__":

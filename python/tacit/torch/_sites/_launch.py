@@ -156,7 +156,7 @@ def _init_process_group() -> None:
     if serves_store and port and _has_loopback_master():
         # PyTorch would listen on all interfaces, but it reuses a multi-tenant server on its port.
         listener = socket.create_server(("127.0.0.1", port))
-        store = dist.TCPStore(
+        store = cast(Any, dist).TCPStore(
             "127.0.0.1",
             port,
             is_master=True,

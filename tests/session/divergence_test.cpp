@@ -25,10 +25,12 @@ constexpr double step_s = 0.01;
 
 class VectorStorage final : public ModelStorage {
  public:
-  void fetch(TensorList /*tensors*/, std::size_t first, Buffer to) override {
+  void fetch(TensorList tensors, std::size_t first, Buffer to) override {
+    if (tensors.role == Role::gradient) return ops::fill(to, 1);
     std::copy_n(model.data() + first, to.size, to.data);
   }
-  void put(TensorList /*tensors*/, std::size_t first, Buffer from) override {
+  void put(TensorList tensors, std::size_t first, Buffer from) override {
+    if (tensors.role == Role::gradient) return;
     std::copy_n(from.data, from.size, model.data() + first);
   }
 
@@ -38,6 +40,11 @@ class VectorStorage final : public ModelStorage {
 LoopSettings settings_of(const std::string& method) {
   LoopSettings settings{method, load_recipe(method), "tcp", {.steps = 0}, {}, {}};
   set(settings.recipe, "schedule", "every(1)");
+  if (settings.recipe.fragments > 1) {
+    set(settings.recipe, "fragments", "2");
+    set(settings.recipe, "schedule", "every(2)");
+    set(settings.recipe, "delay", "0");
+  }
   settings.layout.add("weight", 1, model_size - bias_size);
   settings.layout.add("bias", 1, bias_size);
   return settings;
@@ -99,6 +106,22 @@ TEST(Divergence, IsNotReportedIfRanksEndAtDifferentSteps) {
       loop.end();
     });
     EXPECT_THAT(errors, Each("")) << method;
+  }
+}
+
+TEST(Divergence, OfReplicasThatAverageGradientsIsAWarning) {
+  for (const bool flips : {false, true}) {
+    const auto errors = tcp::test::Ranks(2).run([&](Backend& backend) {
+      VectorStorage storage;
+      LoopSettings settings = settings_of("parallel");
+      settings.recipe = load_recipe("parallel");
+      ExternalLoop loop(settings, backend, storage);
+      if (loop.begin_step({.lr = 0.1})) loop.end_step();
+      if (flips && loop.rank() == 1) flip_bit(storage.model[0]);
+      EXPECT_THAT(loop.end().info.warnings,
+                  testing::Contains(HasSubstr("differed at the end")).Times(flips ? 1 : 0));
+    });
+    EXPECT_THAT(errors, Each(""));
   }
 }
 
@@ -171,7 +194,7 @@ TEST_P(DivergedSites, FailWhenAnotherSiteLeaves) {
   EXPECT_EQ(errors[1], errors[0]);
 }
 
-INSTANTIATE_TEST_SUITE_P(Methods, DivergedSites, testing::Values("auto", "sparseloco"));
+INSTANTIATE_TEST_SUITE_P(Methods, DivergedSites, testing::Values("auto", "sparseloco", "streaming-diloco"));
 
 }  // namespace
 }  // namespace tacit::divergence_test

@@ -47,9 +47,9 @@ DivergenceCheck::DivergenceCheck(Engine& engine, const Layout& layout, std::vect
   }
 }
 
-// The slice depends only on `rounds`, so a new generation repeats the check that its predecessor left open.
-void DivergenceCheck::check_slice(long rounds) {
-  const long check = rounds / rounds_per_check;
+// The slice depends only on `averages`, so a new generation repeats the check that its predecessor left open.
+void DivergenceCheck::check_slice(long averages, long fragments) {
+  const long check = averages / std::max(1L, rounds_per_check / fragments);
   if (check == last_check_) return;
   last_check_ = check;
   if (request_.is_open()) {
@@ -84,6 +84,7 @@ void DivergenceCheck::report(std::span<const double> checksums) {
       }
       if (distinct.size() > 1) tensors.push_back(layout_.tensors[tensor].name);
     }
+    if (tensors.empty()) tensors.emplace_back("\"outer momentum\"");  // the rest of the shared state
     // A barrier: the first rank to fail would otherwise interrupt the others before they have the result.
     send(std::array{Chunk{}});
     receive();
@@ -94,8 +95,7 @@ void DivergenceCheck::report(std::span<const double> checksums) {
   if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);
   fail<ErrorKind::other>(
       "the shared models differ{}: {}. This points to a hardware fault or a bug. Test the machines, and "
-      "resume "
-      "all of them from one checkpoint",
+      "resume all of them from one checkpoint",
       location, describe_groups(checksums));
 }
 

@@ -26,8 +26,9 @@ class DivergenceCheck {
   DivergenceCheck(Engine& engine, const Layout& layout, std::vector<std::string> names,
                   RangeChecksum checksum);
 
-  // Checks a slice if one is due. `rounds` counts the job's global averages. Call it between steps.
-  void check_slice(long rounds);
+  // Checks a slice if one is due. The job has completed `averages` of the whole model, each in as many rounds
+  // as it has `fragments`. Call it between steps.
+  void check_slice(long averages, long fragments);
   // Checks the whole model, and waits for the result. Must be called before the engine's run ends.
   void check_model();
   // Finds the tensors that differ, and throws. `checksums` are those that have shown a difference, by rank,

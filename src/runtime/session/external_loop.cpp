@@ -176,7 +176,8 @@ void ExternalLoop::run_synchronizer() {
     switch (poll_synchronizer()) {
       case Synchronizer::Need::batch:
         prepare_batch();
-        if (divergence_) divergence_->check_slice(synchronizer_->node().average_count());
+        if (divergence_)
+          divergence_->check_slice(synchronizer_->node().average_count(), method_.recipe.fragments);
         serve_joining_sites();
         stage_ = Stage::between_steps;
         if (!out_of_data_) return;

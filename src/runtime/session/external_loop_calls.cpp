@@ -183,7 +183,12 @@ void ExternalLoop::finish_run() {
   if (summary.stop_reason != (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
     return;
   with_replica([this] {
-    replica_->reconcile(final_weight_);
+    const bool have_differed = replica_->reconcile(final_weight_);
+    if (have_differed && method_.keeps_models_equal()) {
+      warn(
+          "the replicas have applied the same gradients, but their weights differed at the end and have been "
+          "merged. Unless their optimizers round stochastically or have different states, test the machines");
+    }
     if (method_.pacing != Pacing::lockstep) return;
     for (const auto& [samples] : replica_->all_gather(std::array{static_cast<double>(total_samples_)}))
       total_samples_ = std::max(total_samples_, std::llround(samples));  // a site stops counting when it ends

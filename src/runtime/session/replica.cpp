@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <set>
 
 #include "kernels/crc32c.h"
 #include "method/node_buffers.h"
@@ -87,7 +88,7 @@ std::uint32_t Replica::checksum(Buffer buffer, std::uint32_t before) {
   return buffer.size == 0 ? before : crc32c(std::as_bytes(buffer.span()), before);
 }
 
-void Replica::reconcile(double weight) {
+bool Replica::reconcile(double weight) {
   bool finite = true;
   std::uint32_t sum = 0;
   for (std::size_t first = 0; first < size_; first += staging_.size) {
@@ -119,6 +120,11 @@ void Replica::reconcile(double weight) {
     restore(copy);
   }
   if (differ_in(2)) average_statistics();
+  std::set<double> contributed;
+  for (const auto& rank : ranks) {
+    if (rank[0] > 0) contributed.insert(rank[1]);
+  }
+  return contributed.size() > 1;
 }
 
 std::vector<int> Replica::repair(Health health) {

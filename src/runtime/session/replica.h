@@ -46,8 +46,8 @@ class Replica {
   void broadcast(int source, bool receive = true);
   // Collective: makes all ranks' models bitwise identical. Copies the parameters that a majority of the
   // contributing ranks hold, or else averages them by `weight`. Statistics are averaged with equal weights.
-  // Sends no parameters if they are identical already.
-  void reconcile(double weight);
+  // Sends no parameters if they are identical already. Returns whether the contributing ranks have differed.
+  bool reconcile(double weight);
 
   enum class Health : unsigned char { healthy, suspect, out_of_data };
   // Collective, for methods whose replicas are identical: copies a healthy rank's model to each suspect rank

@@ -2,9 +2,11 @@
 
 #include <algorithm>
 #include <cmath>
+#include <set>
 #include <utility>
 
 #include "base/error.h"
+#include "kernels/crc32c.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
@@ -72,6 +74,8 @@ bool Resync::next(long step) {
       own_.joined = state.joined ? 1 : 0;
       own_.batch_size = node_.batch_size();
       own_.checksum = node_.shared_checksum();
+      own_.shared_checksum = comparable_checksum();
+      local_.state.is_resyncing = true;
     }
     if (shared_ != nullptr) {
       own_.version_id = static_cast<double>(shared_->log.version().id);
@@ -89,6 +93,7 @@ bool Resync::next(long step) {
     read_reports();
     post({}, common_scalars_);
   } else if (!average(round_ - 2)) {
+    local_.state.is_resyncing = false;
     return false;
   }
   ++round_;
@@ -105,7 +110,7 @@ void Resync::read_reports() {
   newest_ = &*std::ranges::max_element(reports_, {}, precedence);
   if (newest_->joined != 0 && newest_->samples == 0)
     fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
-  if (shared_ != nullptr) check_states();
+  if (method_.connects_sites()) check_states();
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
   double job_batch_size = 0;
@@ -137,17 +142,26 @@ void Resync::read_reports() {
   to_average_.push_back(model_buffers_);
 }
 
-// Throws StatesDiffer. The newest state would otherwise replace the others, although it may be the corrupt
-// one.
+double Resync::comparable_checksum() const {
+  if (local_.state.joined) return unknown;
+  if (shared_ != nullptr) return own_.checksum;
+  // Only an anchor that changes together with the count of rounds can be compared within a step.
+  if (local_.state.is_resyncing || method_.looks_ahead || method_.schedule->averages_gradients)
+    return unknown;
+  return crc32c(std::as_bytes(node_.identical_anchor().span()));
+}
+
+// Throws StatesDiffer. Otherwise a corrupt state would replace the others, or be averaged with them.
 void Resync::check_states() const {
   std::vector<double> checksums;
-  bool differ = false;
+  std::set<double> distinct;
   for (const Report& report : reports_) {
-    const bool is_comparable = report.joined == 0 && report.version_id == newest_->version_id;
-    checksums.push_back(is_comparable ? report.checksum : unknown);
-    if (is_comparable && report.checksum != newest_->checksum) differ = true;
+    const bool is_current =
+        shared_ != nullptr ? report.version_id == newest_->version_id : is_up_to_date(report);
+    checksums.push_back(is_current ? report.shared_checksum : unknown);
+    if (!std::isnan(checksums.back())) distinct.insert(checksums.back());
   }
-  if (differ && newest_->joined == 0) throw StatesDiffer(std::move(checksums));
+  if (distinct.size() > 1) throw StatesDiffer(std::move(checksums));
 }
 
 // Starts averaging the segment with this index. Returns false once all are done.
@@ -227,7 +241,10 @@ void Resync::send_missed_rounds() {
 
 void Resync::replay_rounds(ByteView bytes) {
   while (!bytes.empty()) shared_->replay(bytes, {});
-  if (node_.shared_checksum() != newest_->checksum)
+  // Between members, either copy may be the corrupt one. Both keep theirs, for the divergence check to
+  // report.
+  const bool are_members = own_.joined == 0 && newest_->joined == 0;
+  if (!are_members && node_.shared_checksum() != newest_->checksum)
     fail<ErrorKind::peer_lost>("its shared model differs from the other sites' after the same rounds");
 }
 

@@ -38,6 +38,7 @@ struct MemberState {
   MembershipLog* log = nullptr;  // null in the first generation
   bool joined = false;           // has joined and has not been resynchronized yet
   bool is_replaced = false;      // by the model of a joining site; the script's loop resets this
+  bool is_resyncing = false;     // stays set after an interruption, which may leave buffers partly averaged
 };
 
 // Thrown on all sites if some of them have applied the same rounds, and yet hold different shared states.
@@ -74,6 +75,7 @@ class Resync {
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
     double samples = 0, joined = 0, checksum = 0, batch_size = 0, version_id = 0;  // of sites
+    double shared_checksum = 0;  // of what is equal on sites after the same rounds, or NaN
     MemberState::Interruption last, previous;
   };
 
@@ -86,6 +88,7 @@ class Resync {
   }
   void post(Buffer buffer, std::span<double> scalars, double weight = 1);
   void read_reports();
+  [[nodiscard]] double comparable_checksum() const;
   void check_states() const;
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);

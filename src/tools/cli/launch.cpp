@@ -151,6 +151,9 @@ void reject_unused_flags(const LaunchFlags& flags, const launch::Settings& setti
   if (settings.sites > 0)
     reject({"--master-addr", "--master-port", "--rdzv-endpoint", "--network-interface", "--node-rank"},
            "--sites connects the sites through free ports on this machine's loopback interface");
+  const auto join = settings.variables.find("TACIT_JOIN");
+  if (settings.sites > 0 && join != settings.variables.end() && !join->second.empty())
+    fail("launch: TACIT_JOIN has no effect, because --sites starts a job of its own; unset it");
   if (settings.sites == 1) reject({"--mbit"}, "a single site has no link");
   if (!flags.endpoint.empty()) reject({"--master-addr"}, "--rdzv-endpoint includes the address");
   if (std::ranges::all_of(plan.hosts, &launch::Host::local))
@@ -174,7 +177,8 @@ void default_to_loopback(launch::Variables& variables) {
   // With the user's own secret, the job may be a site that other machines join.
   const auto secret = variables.find("TACIT_SECRET");
   const bool has_secret = secret != variables.end() && !secret->second.empty();
-  if (!has_secret && !variables.contains("TACIT_SECRET_FILE"))
+  const bool is_site = variables.contains("TACIT_SITE") || variables.contains("TACIT_ADVERTISE");
+  if (!has_secret && !variables.contains("TACIT_SECRET_FILE") && !is_site)
     variables.try_emplace("TACIT_SITE_IFNAME", "lo");
 }
 

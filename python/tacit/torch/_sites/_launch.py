@@ -117,7 +117,8 @@ class Launch:
         host, first_port, secret = self.world.broadcast(
             (host, port, None if has_secret else secrets.token_hex(32))
         )
-        is_local = all(self.world.gather(_is_on_one_host(self.world.size)))
+        allows_loopback = os.environ.get("TACIT_SITE_IFNAME", "") in ("", "lo")
+        is_local = all(self.world.gather(allows_loopback and _is_on_one_host(self.world.size)))
         if is_local:
             host = "127.0.0.1"
         if secret:

@@ -63,11 +63,13 @@ void require_secret_if_remote(const Secret& secret, const std::vector<Endpoint>&
 
 // Returns the address on which a site listens. Without a secret, it must not accept other hosts.
 std::string choose_listen_address(const JobSettings& settings, const Secret& secret) {
-  if (!secret.provided) return "127.0.0.1";
   std::string filter = settings.interface;
   if (filter.empty()) filter = settings.environment("TACIT_SITE_IFNAME").value_or("");
-  if (filter.empty()) return Listener::all_interfaces;
-  return choose_external_interface(filter).address;
+  if (filter.empty()) return secret.provided ? Listener::all_interfaces : "127.0.0.1";
+  std::string address = choose_external_interface(filter).address;
+  if (!secret.provided && !is_loopback_host(address))
+    fail("listening on the interface {} requires the job's secret: {}", filter, secret_hint);
+  return address;
 }
 
 void check_name(const char* label, const std::string& name) {

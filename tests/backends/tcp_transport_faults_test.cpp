@@ -118,7 +118,7 @@ INSTANTIATE_TEST_SUITE_P(
         Corruption{"Epoch", [](Frame& f) { f.epoch = 6; },
                    "gossip at step 5 from epoch 6, but the current epoch is 7"},
         Corruption{"Kind", [](Frame& f) { f.kind = FrameKind{3}; }, "a frame of kind 3"},
-        Corruption{"Channel", [](Frame& f) { f.channel = Channel{13}; },
+        Corruption{"Channel", [](Frame& f) { f.channel = Channel{channels}; },
                    "a frame for channel 13, but there are only 13"},
         Corruption{"Phase", [](Frame& f) { f.phase = 2; }, "a frame of phase 2"},
         Corruption{"EarlierStep", [](Frame& f) { f.step = 4; },

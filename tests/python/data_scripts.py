@@ -179,10 +179,14 @@ def generate(seed, count=10):
             return scenarios
 
 
+def seed_all(value):
+    for seed in (torch.manual_seed, np.random.seed, random.seed):
+        seed(value)
+
+
 def run(scenario, index, make_site, checkpoint):
     """Train until the end or an interruption. Return a record of each step, and a checkpoint."""
-    for seed in (torch.manual_seed, np.random.seed, random.seed):
-        seed(3 + index * (scenario.seeds == "by site"))
+    seed_all(3 + index * (scenario.seeds == "by site"))
     generator = torch.Generator().manual_seed(7)
     arguments = SAMPLERS[scenario.sampler](generator if scenario.has_generator else None)
     loader = LOADERS[scenario.loader](
@@ -205,6 +209,10 @@ def run(scenario, index, make_site, checkpoint):
         for restore, state in zip(setters, checkpoint.get("random", ())):
             restore(state)
 
+    records = []
+    optimizer.register_step_post_hook(
+        lambda *_: records[-1].update(lr=optimizer.param_groups[0]["lr"])
+    )
     site = make_site and make_site(
         model,
         optimizer,
@@ -216,13 +224,12 @@ def run(scenario, index, make_site, checkpoint):
     if site:
         site.shard(loader, accumulation_steps=count if follows_site else None)
 
-    records = []
     step = checkpoint.get("step", 0)
     stops = {"after an epoch": steps_per_epoch, "within an epoch": steps_per_epoch + 2}
     stop = None if checkpoint else stops.get(scenario.resume)
     for epoch in range(step // steps_per_epoch, EPOCHS):
         if scenario.seeds == "by epoch":
-            torch.manual_seed(100 + epoch)
+            seed_all(100 + epoch)
         if isinstance(arguments.get("sampler"), data.DistributedSampler):
             arguments["sampler"].set_epoch(epoch)
         done = step % steps_per_epoch * count
@@ -235,7 +242,7 @@ def run(scenario, index, make_site, checkpoint):
             is_complete = len(batches) == (site.accumulation_steps if follows_site else count)
             if not is_complete and position + 1 < len(loader):
                 continue
-            records.append({"batches": batches, "lr": optimizer.param_groups[0]["lr"]})
+            records.append({"batches": batches})
             if scenario.draws_noise:
                 numbers = torch.rand(len(batch)).tolist()
                 records[-1]["noise"] = [numbers[0], np.random.rand(), random.random()]

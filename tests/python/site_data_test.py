@@ -15,6 +15,8 @@ import data_scripts
 import job
 import tacit.torch
 from sites import free_port, wait_until
+from tacit.torch._sites._batches import Selection
+from tacit.torch._sites._division import Plan
 
 
 def samples_of(*records):
@@ -142,6 +144,8 @@ def reused_buffer():
 def iterate_epochs(directory, kind, **options):
     """Return the batches of two epochs over 48 samples, with an unseeded script."""
     torch.seed()
+    if kind.startswith("own"):  # the first shuffle precedes shard()
+        data_scripts.seed_all(0)
     model, optimizer = make_script()
     inner = DataLoader(range(48), 12, shuffle=True)
     endless = Endless(range(48), 12)
@@ -150,6 +154,8 @@ def iterate_epochs(directory, kind, **options):
         "new loader": lambda: DataLoader(range(48), 12, shuffle=True),
         "new wrapper": lambda: data_scripts.Prefetcher(inner),
         "generator": lambda: (batch for loader in [inner] for batch in loader),
+        "own shuffle": lambda: iter(torch.randperm(48).split(12)),
+        "own list": lambda: DataLoader(random.sample(range(48), 48), 12),
         "endless": lambda: endless,
         "unbatched": lambda: DataLoader(torch.arange(48).view(4, 12), None, shuffle=True),
         "augmented": lambda: DataLoader(
@@ -164,6 +170,7 @@ def iterate_epochs(directory, kind, **options):
             for batch in site.shard(sources[kind](), accumulation_steps=count):
                 assert site.accumulation_steps == 1
                 batches.append(batch.tolist())
+                torch.rand(random.randrange(9))
                 optimizer.step()
     return epochs
 
@@ -182,6 +189,8 @@ def iterate_on_two_sites(cluster, kind, **options):
         "new wrapper",
         "generator",
         "endless",
+        "own shuffle",
+        "own list",
         "unbatched",
         "reused buffer",
     ],
@@ -206,6 +215,66 @@ def test_the_processes_of_a_launch_take_the_batches_of_one_order_in_turn():
     first, second = job.run("site_data_test.iterate_epochs", 2, directory="", kind="same loader")
     assert len(first[0]) == len(second[0]) == 4
     assert sorted(itertools.chain(*first[0][:2], *second[0][:2])) == list(range(48))
+
+
+def repeat_an_interrupted_epoch(directory, **options):
+    """Return the samples of an epoch that resumes from the random state at its start."""
+
+    def train(batches):
+        for batch in batches:
+            torch.rand(len(batch))
+            optimizer.step()
+            yield from batch.tolist()
+
+    model, optimizer = make_script()
+    loader = DataLoader(range(64), 8, shuffle=True)
+    with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
+        list(train(site.shard(loader)))
+        random_state = torch.get_rng_state()
+        samples = list(train(itertools.islice(loader, 3)))
+    torch.set_rng_state(random_state)
+    with tacit.torch.Site(
+        model, optimizer, batch_size=8, state=site.state_dict(), **options
+    ) as site:
+        return samples + list(train(itertools.islice(site.shard(loader), 3, None)))
+
+
+def test_an_epoch_is_complete_if_the_script_restores_its_random_state(cluster):
+    program = "site_data_test.repeat_an_interrupted_epoch"
+    first, second = cluster.results(
+        [cluster.add(name, program=program, min_sites=2) for name in "ab"]
+    )
+    assert sorted(first + second) == list(range(64))
+
+
+def draw_after_restoring(directory, **options):
+    generator = torch.Generator().manual_seed(5)
+    torch.rand(99, generator=generator)
+    with tacit.torch.Site(*make_script(), batch_size=8, min_sites=2, **options) as site:
+        get_batch = site.shard(lambda: torch.rand(8))
+        torch.set_rng_state(generator.get_state())
+        return get_batch().tolist(), torch.rand(8, generator=generator).tolist()
+
+
+def test_the_order_follows_a_state_that_is_restored_before_the_first_batch(cluster):
+    sites = [cluster.add(name, program="site_data_test.draw_after_restoring") for name in "ab"]
+    (first, expected), (second, _) = cluster.results(sites)
+    assert first + second == expected
+
+
+def test_a_batch_is_not_split_along_time():
+    selection = Selection()
+    selection.portion = Plan(True, [1, 1]).portion(0)
+    with pytest.raises(tacit.ConfigError, match="put the samples first"):
+        selection.split(torch.zeros(12, 16), 16)
+
+
+def test_stored_batches_are_reported(caplog):
+    model, optimizer = make_script()
+    with lone_site(model, optimizer) as site:
+        for _ in itertools.islice(itertools.cycle(site.shard(DataLoader(range(8), 4))), 30):
+            optimizer.step()
+    assert caplog.text.count("itertools.cycle") == 1
 
 
 STEPS_PER_EPOCH = 40

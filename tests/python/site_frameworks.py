@@ -473,6 +473,31 @@ def accumulate_with_lightning(directory, **options):
     return record
 
 
+def shuffle_with_lightning(directory, **options):
+    """Return the batches of two shuffled epochs, without and with tacit."""
+    import lightning
+
+    from tacit.integrations.lightning import SiteCallback
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(batch)
+
+        def configure_optimizers(self):
+            return self.model.optimizer
+
+    def train(*callbacks):
+        module = Module()
+        module.model = Recorder()
+        loader = torch.utils.data.DataLoader(
+            range(12), 4, shuffle=True, generator=torch.Generator().manual_seed(1)
+        )
+        lightning.Trainer(max_epochs=2, logger=False, callbacks=list(callbacks)).fit(module, loader)
+        return module.model.record["batches"]
+
+    return train(), train(SiteCallback(**options))
+
+
 def accumulate_with_accelerate(directory, **options):
     """See `accumulate_with_lightning`."""
     from accelerate import Accelerator, InitProcessGroupKwargs

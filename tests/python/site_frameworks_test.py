@@ -148,6 +148,14 @@ def test_accelerate_resumes_with_the_rest_of_its_epoch(cluster, accumulation):
     assert cluster.results([site]) == [list(range(88))]
 
 
+@pytest.mark.full
+def test_lightning_keeps_the_order_of_its_loader(cluster):
+    ((own, as_site),) = cluster.results(
+        [cluster.add("a", program="site_frameworks.shuffle_with_lightning")]
+    )
+    assert as_site == own
+
+
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
     (result,) = cluster.results([cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}

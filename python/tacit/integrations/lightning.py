@@ -61,6 +61,15 @@ class SiteCallback(Callback):
         self._steps: _DividedSteps | None = None
         self.site: Site | None = None
 
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Observe the loaders before the Trainer starts to iterate over them."""
+        self._restarts = _LoaderRestarts(trainer.strategy)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Undo `setup`."""
+        self._restarts.remove()
+        del self._restarts
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the job."""
         loader: Any = trainer.train_dataloader
@@ -132,6 +141,8 @@ class SiteCallback(Callback):
         skips = self._steps is not None or (
             trainer.accumulate_grad_batches > 1 and not takes_iterator
         )
+        if self._loader is not previous and not self.site._launch.is_divided:
+            self._restarts.rewind(self._loader)
         framework = Framework(trainer.accumulate_grad_batches, skips, counts_steps=True)
         if self._loader is not previous and shard_or_warn(self.site, self._loader, framework):
             iter(trainer.fit_loop._data_fetcher)  # its workers have prefetched whole batches
@@ -239,6 +250,33 @@ class SiteCallback(Callback):
         """Leave the job."""
         if self.site is not None:
             self.site.close()
+
+
+class _LoaderRestarts(Wrapper):
+    """Lets a loader start again with the same order. The Trainer starts it before any callback."""
+
+    def __init__(self, strategy: Any) -> None:
+        super().__init__(strategy, "process_dataloader", self._record)
+        self._states: dict[int, list[tuple[torch.Generator, torch.Tensor]]] = {}  # by loader
+
+    def rewind(self, loader: Any) -> None:
+        for generator, state in self._states.get(id(loader), ()):
+            generator.set_state(state)
+        self._states.clear()
+
+    def _record(self, original: Callable[[Any], Any], loader: Any) -> Any:
+        loader = original(loader)
+        if isinstance(loader, torch.utils.data.DataLoader):
+            sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+            generators = (
+                torch.default_generator,
+                loader.generator,
+                getattr(sampler, "generator", None),
+            )
+            self._states[id(loader)] = [
+                (one, one.get_state()) for one in generators if isinstance(one, torch.Generator)
+            ]
+        return loader
 
 
 class _DividedSteps:

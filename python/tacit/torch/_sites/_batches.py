@@ -26,6 +26,7 @@ class Selection:
     def __init__(self, multiple: int = 1, prefers_pairs: bool = False) -> None:
         self._multiple = multiple
         self._prefers_pairs = prefers_pairs
+        self._is_batch_first = False  # until a whole micro-batch has shown it
         self._portion = multiprocessing.RawArray("q", Portion())
         self._is_used = multiprocessing.RawValue("b", False)
 
@@ -65,12 +66,16 @@ class Selection:
             part = copy.copy(batch)
             part.data = self.split(batch.data, size)
             return part
-        sizes = {len(value) for value in tree_leaves(batch, _has_rows) if _has_rows(value)}
-        if len(sizes) != 1 or max(sizes) > size:
+        columns = [value for value in tree_leaves(batch, _has_rows) if _has_rows(value)]
+        sizes = set(map(len, columns))
+        self._is_batch_first |= sizes == {size}
+        may_be_transposed = any(getattr(one, "shape", ())[1:2] == (size,) for one in columns)
+        if len(sizes) != 1 or max(sizes) > size or (may_be_transposed and not self._is_batch_first):
             raise ConfigError(
                 f"a micro-batch can be split only if it consists of tensors with {size} rows, in "
-                f"tuples, lists or dicts, but this one has the sizes {sorted(sizes)}; pass a plain "
-                "DataLoader to shard(), or set TACIT_BATCH=keep-micro-batch on all sites"
+                f"tuples, lists or dicts, but this one has the sizes {sorted(sizes)}; put the "
+                "samples first, pass a plain DataLoader to shard(), or set "
+                "TACIT_BATCH=keep-micro-batch on all sites"
             )
         rows = self.rows(sizes.pop())
         return tree_map(

@@ -16,6 +16,7 @@ class Bookmark(NamedTuple):
     job_name: str
     script_samples: int
     position: Position
+    order: Mapping[str, str]  # within an epoch; see RandomStreams.save
     scheduler_ticks: Sequence[int]
 
     def to_dict(self) -> dict[str, Any]:
@@ -27,6 +28,7 @@ class Bookmark(NamedTuple):
             state.get("job_name", ""),
             state.get("script_samples", state.get("samples", 0)),
             Position(*state.get("position", ())),
+            state.get("order", {}),
             state.get("scheduler_ticks", ()),
         )
 

@@ -1,6 +1,7 @@
 """Decides how a script's data is divided among the sites."""
 
 import contextlib
+import gc
 import itertools
 import math
 import weakref
@@ -13,12 +14,15 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ..._errors import ConfigError, inform, warn
 from . import _loaders
 from ._batches import Selection, Share
+from ._bookmark import Bookmark
 from ._division import Batch, Portion
 from ._driver import Driver, Script
 from ._loaders import Distribution, Source
 from ._passes import Passes, Position
-from ._random import Order, RandomStreams
+from ._random import RandomStreams
 from ._reports import Epoch
+
+_MAX_PREFETCHED_STEPS = 16
 
 
 class Framework(NamedTuple):
@@ -36,8 +40,7 @@ class Data:
     Args:
         script: The site's arguments.
         driver: The site's driver, which has joined the job.
-        step: The step at which the script resumes.
-        position: Its place in the data at that step.
+        start: The point at which the script resumes.
 
     Attributes:
         selection: This site's samples, if the sites divide the batch. Otherwise each takes whole
@@ -47,12 +50,13 @@ class Data:
         sources: The passes over each source. The first one defines the epochs.
     """
 
-    def __init__(self, script: Script, driver: Driver, step: int, position: Position) -> None:
+    def __init__(self, script: Script, driver: Driver, start: Bookmark) -> None:
         self._script = script
         self._driver = driver
-        self._start = position
-        self._step = step  # the script's next one, if the site misses none
-        self._missed_steps = position.missed_steps
+        self._start = start
+        self._step = start.script_samples // driver.batch_size  # the next, if the site misses none
+        self._missed_steps = start.position.missed_steps
+        self._sizes: list[int] = []  # of each source's micro-batches
         self._accumulation_steps = 1
         self._framework = Framework()
         self._why_not = "the script does not pass its data to site.shard()"  # until the user knows
@@ -74,13 +78,20 @@ class Data:
 
     @property
     def position(self) -> Position:
-        return self.sources[0].position if self._has_loader else Position()
+        if not self.sources:
+            return Position()
+        position = self.sources[0].position
+        if self._has_loader:
+            return position
+        # Endless iterators have no epochs. They have the same order if they start at the same step.
+        is_endless = position.epoch == self.sources[0].start.epoch
+        return Position(self._step) if is_endless else position._replace(batches=0)
 
     @property
     def epoch(self) -> int:
         """The epoch of the script's latest batch."""
         latest = self.sources[0].latest if self.sources else None
-        return latest.epoch if latest else self._start.epoch
+        return latest.epoch if latest else self._start.position.epoch
 
     @property
     def is_outdated(self) -> bool:
@@ -98,6 +109,9 @@ class Data:
         if self._has_loader and self.sources[0].latest is None and not self._has_stepped:
             return self.sources[0].missed_steps
         return 0
+
+    def saved_order(self) -> dict[str, str]:
+        return self._streams.save() if self._streams and self.position.batches else {}
 
     def shard(self, data: Any, accumulation_steps: int | None) -> Any:
         """See `Site.shard`."""
@@ -127,9 +141,11 @@ class Data:
                 f"batch_size is {script.batch_size}, but the loader yields {size} samples; pass "
                 "the script's whole batch"
             )
+        if self._has_stepped and getattr(loader, "persistent_workers", False):
+            gc.collect()  # stops the workers of an earlier loader, which is in a reference cycle
         self._framework = framework
         may_skip = framework.selects_micro_batches or self._has_whole_steps(loader, size)
-        source = self._add_source(size, may_skip, self._start, self._is_past_resumed_batches)
+        source = self._add_source(size, may_skip, self._is_past_resumed_batches)
         self._loaders.add(_loaders.attach(loader, source))
         self._has_loader = True
         return True
@@ -163,6 +179,7 @@ class Data:
             self._streams.after_step()
         self._follow_job()
         self._report()
+        self._check_reuse()
         self._explain_grown_batch()
 
     def remove(self) -> None:
@@ -205,8 +222,7 @@ class Data:
             return batches
         is_resumed = self._step > 0
         size = self._script.batch_size // self._accumulation_steps
-        # Iterators have no epochs. They have the same order if they start at the same step.
-        source = self._add_source(size, True, Position(epoch=self._step), has_begun)
+        source = self._add_source(size, True, has_begun)
         self.omissions["batches"] = (
             "the script must take its batches from the result of site.shard()"
         )
@@ -233,18 +249,18 @@ class Data:
             )
         return False
 
-    def _add_source(
-        self, size: int, may_skip: bool, start: Position, has_begun: Callable[[], bool]
-    ) -> Source:
+    def _add_source(self, size: int, may_skip: bool, has_begun: Callable[[], bool]) -> Source:
         batch = self._batch(size, may_skip)
         if self._streams is None:
             if self._has_stepped:
                 raise ConfigError("call site.shard() before the first optimizer step")
-            self._streams = self._share_order(start.epoch)
+            self._streams = self._share_order()
             self._divide(batch)
         if self._next_source == len(self.sources):
-            micro_batches = max(1, self._script.batch_size // size)
-            self.sources.append(Passes(self._streams, start, micro_batches, not self.sources))
+            self.sources.append(Passes(self._streams, self._start.position, not self.sources))
+            self._sizes.append(size)
+            for one in self.sources:
+                one.micro_batches = max(1, self._script.batch_size // sum(self._sizes))
         passes = self.sources[self._next_source]
         self._next_source += 1
         self._follow_job()
@@ -267,23 +283,25 @@ class Data:
             has_begun=has_begun,
         )
 
-    def _share_order(self, epoch: int) -> RandomStreams:
+    def _share_order(self) -> RandomStreams:
         """Return random streams with the order of the site that has started the job."""
         launch = self._script.launch
         progress = self._driver.progress
         device = next(iter(self._script.replica.parameters.values())).device
         name = str(progress.share.rank) if launch.is_divided else progress.name
-        streams = RandomStreams(device, name, epoch, is_alone=progress.share.ranks == 1)
-        own = Order(epoch, streams.states)
+        streams = RandomStreams(
+            device, name, self.epoch, self._start.order, is_alone=progress.share.ranks == 1
+        )
+        own = streams.initial
         if launch.count > 1:
             first = launch.world.broadcast(own)
             order = first if launch.world.rank > 0 else None
         else:
             order = self._driver.fetch_order(own)
         # A generator that the script has seeded by rank must stay that way.
-        of_rank_0 = launch.ranks.broadcast(streams.states)
+        of_rank_0 = launch.ranks.broadcast(own.states)
         if order is not None:
-            common = {name for name, state in streams.states.items() if state == of_rank_0[name]}
+            common = {name for name, state in own.states.items() if state == of_rank_0[name]}
             states = {name: state for name, state in order.states.items() if name in common}
             streams.follow(order._replace(states=states))
         self._driver.reports.offer_order(streams.share)
@@ -339,6 +357,16 @@ class Data:
             steps = current.length // self.sources[0].micro_batches
             self._driver.reports.epoch = Epoch(current.epoch, steps, current.fingerprint)
 
+    def _check_reuse(self) -> None:
+        current = self.sources[0].trained if self.selection else None
+        is_reused = current is not None and current.later_steps == _MAX_PREFETCHED_STEPS
+        if is_reused and self._script.launch.ranks.rank == 0:
+            warn(
+                "the script trains on stored batches, as with itertools.cycle(loader), so this "
+                "site's part cannot follow sites that join or leave; iterate over the loader anew, "
+                "as in `while True: yield from loader`"
+            )
+
     def _explain_grown_batch(self) -> None:
         launch = self._script.launch
         sites = len(self._driver.progress.sites)
@@ -355,6 +383,10 @@ class Data:
                 f"the batch is not divided, because {self._why_not}: {effect}, which usually "
                 "raises the final loss. To accept that, set TACIT_BATCH=grow"
             )
+        inform(
+            "a schedule that counts this site's own steps does not reach its end; step it in every "
+            "step and pass it as `scheduler`, or compute it from site.step"
+        )
         self._why_not = ""
 
 

@@ -87,6 +87,8 @@ class Source:
             yield from step[own.start : own.stop]
             if not self.has_begun():  # the script counts the other sites' micro-batches too
                 yield from step[: own.start] + step[own.stop :]
+        if self.distribution is not Distribution.TURNS:  # those processes resume bitwise
+            self.passes.end()
 
     def _own_steps(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
         numbered = self.passes.iterate(current, batches)

@@ -23,7 +23,7 @@ class Position(NamedTuple):
 
 @dataclasses.dataclass
 class Pass:
-    """One iteration over the data. All counts are micro-batches."""
+    """One iteration over the data. Sizes and positions count micro-batches."""
 
     epoch: int
     length: int | None
@@ -33,6 +33,7 @@ class Pass:
     fetched: int = 0  # from the script's source, without the dropped ones
     delivered: int = 0  # to the script, which is less if its loader prefetches
     to_skip: int = 0
+    later_steps: int = 0  # optimizer steps after its last delivery
     is_started: bool = False
     is_exhausted: bool = False
     is_outdated: bool = False  # the job is in a later epoch
@@ -55,29 +56,27 @@ class Passes:
     Args:
         streams: The site's random streams.
         start: The position at which the script resumes.
-        micro_batches: The script's micro-batches per step.
         counts_epochs: Whether this source determines the epochs of `streams`.
 
     Attributes:
+        micro_batches: The micro-batches that the script takes from this source in each step.
         missed_steps: The steps whose data is to be left out, in total.
         latest: The pass that the script has used last.
         trained: The pass of its last step.
     """
 
-    def __init__(
-        self, streams: RandomStreams, start: Position, micro_batches: int, counts_epochs: bool
-    ) -> None:
-        self._start = start
+    def __init__(self, streams: RandomStreams, start: Position, counts_epochs: bool) -> None:
+        self.start = start
         self._counts_epochs = counts_epochs
         self.streams = streams
-        self.micro_batches = micro_batches
+        self.micro_batches = 1
         self.missed_steps = 0
         self.latest: Pass | None = None
         self.trained: Pass | None = None
 
     @property
     def position(self) -> Position:
-        position = self.trained.position if self.trained else self._start
+        position = self.trained.position if self.trained else self.start
         dropped_steps = self._dropped // self.micro_batches
         return position._replace(missed_steps=max(0, self.missed_steps - dropped_steps))
 
@@ -87,7 +86,7 @@ class Passes:
 
     def begin(self, length: int | None) -> Pass:
         if self.trained is None:
-            self.latest = Pass(self._start.epoch, length, self._start.batches, 0)
+            self.latest = Pass(self.start.epoch, length, self.start.batches, 0)
         else:
             self.latest = Pass(self.trained.epoch + 1, length, 0, self._dropped)
         if self._counts_epochs:
@@ -109,9 +108,20 @@ class Passes:
             current.fetched += 1
             yield current.dropped + current.fetched - 1, ahead.popleft()
 
+    def end(self) -> None:
+        """Note that the script has received all batches of a pass."""
+        if self._counts_epochs:
+            self.streams.end_epoch()
+
     def count_step(self) -> None:
         """Make the latest pass an epoch."""
         self.trained = self.latest
+        if (
+            self.latest
+            and self.latest.is_exhausted
+            and self.latest.delivered == self.latest.fetched
+        ):
+            self.latest.later_steps += 1
 
     def skip(self, count: int) -> None:
         """Leave out micro-batches of the latest pass, for a framework that counts the steps."""

@@ -162,7 +162,7 @@ class Site:
             self._driver.start()
             bookmark = find_bookmark(state, self._replica.optimizers[0], self._driver.progress)
             step = bookmark.script_samples // self._driver.batch_size
-            self._data = Data(script, self._driver, step, bookmark.position)
+            self._data = Data(script, self._driver, bookmark)
             self._schedulers = Schedulers(
                 _as_list(scheduler), steps, step, bookmark.scheduler_ticks
             )
@@ -446,7 +446,13 @@ class Site:
         return state | self._bookmark().to_dict()
 
     def _bookmark(self) -> Bookmark:
-        return Bookmark(self.job_name, self.samples, self._data.position, self._schedulers.ticks)
+        return Bookmark(
+            self.job_name,
+            self.samples,
+            self._data.position,
+            self._data.saved_order(),
+            self._schedulers.ticks,
+        )
 
     def _check_optimizers(self, scaler: Any) -> None:
         own = set(map(id, self._replica.parameters.values()))

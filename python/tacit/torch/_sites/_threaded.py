@@ -214,6 +214,17 @@ class ThreadedDriver(Driver):
                 f"the final model contains only {steps} of {planned} steps, because updates were "
                 "lost or discarded; resume it to complete the training"
             )
+        if (
+            self._thread
+            and self.reports.stands_by
+            and self._thread.samples > 1.05 * self.progress.samples
+        ):
+            warn(
+                f"this site's loop ended at step {self.progress.samples // self.batch_size}, and "
+                "the other sites finished without it. If it has resumed from a checkpoint, save "
+                "site.state_dict() with that and pass it as `state`, so that it skips no epoch "
+                "twice"
+            )
         if self._world.rank == 0 and self._has_stepped and len(self.progress.sites) > 1:
             for line in summarize(self.stats()):
                 inform(line)

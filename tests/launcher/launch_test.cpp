@@ -184,7 +184,6 @@ TEST(Launch, RejectsInvalidOptions) {
       {{"--sites", "2", "-x", "TACIT_PORT=1"}, "-x TACIT_PORT has no effect"},
       {{"--sites", "2", "--respawn", "1"}, "--respawn has no effect"},
       {{"--sites", "2", "--min-ranks", "3"}, "--min-ranks 3 exceeds the number of processes, 2"},
-      {{"--sites", "1", "--mbit", "1"}, "--mbit has no effect"},
       {{"-n", "2", "--min-ranks", "2", "--respawn", "1"}, "--respawn has no effect"},
       {{"-n", "1", "--rdzv-endpoint", "a", "--master-addr", "b"}, "--master-addr has no effect"},
       {{"-n", "1", "--rdzv-endpoint", "a:1", "--master-port", "2"}, "--master-port has no effect"},

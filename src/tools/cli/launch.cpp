@@ -154,7 +154,6 @@ void reject_unused_flags(const LaunchFlags& flags, const launch::Settings& setti
   const auto join = settings.variables.find("TACIT_JOIN");
   if (settings.sites > 0 && join != settings.variables.end() && !join->second.empty())
     fail("launch: TACIT_JOIN has no effect, because --sites starts a job of its own; unset it");
-  if (settings.sites == 1) reject({"--mbit"}, "a single site has no link");
   if (!flags.endpoint.empty()) reject({"--master-addr"}, "--rdzv-endpoint includes the address");
   if (std::ranges::all_of(plan.hosts, &launch::Host::local))
     reject({"--ssh", "--ssh-port", "--remote-tacit"}, "this launcher starts no process on another host");

@@ -121,7 +121,7 @@ class ThreadedDriver(Driver):
             self.progress = self.progress._replace(
                 samples=self._resumed_samples if is_own_model else thread.samples
             )
-        self._serve_offers(begins_step=True)
+        self._serve_offers(begins_step=True, may_pause=False)
         self._step_watch.start()
 
     def fetch_order(self, own: Order) -> Order | None:
@@ -371,7 +371,10 @@ class ThreadedDriver(Driver):
                 self._serve_offers()
 
     def _serve_offers(
-        self, until: Callable[[Offer], bool] | None = None, begins_step: bool = False
+        self,
+        until: Callable[[Offer], bool] | None = None,
+        begins_step: bool = False,
+        may_pause: bool = True,
     ) -> None:
         """Serve the current offer, if any.
 
@@ -393,7 +396,7 @@ class ThreadedDriver(Driver):
                 if preemption:
                     preemption.disarm()
                 raise SystemExit(EXIT_CODE)
-            if self.is_finished or (until is None and not must_wait):
+            if self.is_finished or (until is None and not (must_wait and may_pause)):
                 return
             wait_s = _WAIT_S
 

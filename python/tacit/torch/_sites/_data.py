@@ -400,5 +400,5 @@ def _check_type(data: Any) -> None:
     if is_dataset or not (callable(data) or isinstance(data, Iterable)):
         raise ConfigError(
             f"shard() takes a source of batches, not a {type(data).__name__}; pass a DataLoader or "
-            "its wrapper, an iterator of batches, or a function that returns the next one"
+            "an iterable wrapper of one, an iterator, or a function that returns the next batch"
         )

@@ -286,7 +286,8 @@ class Site:
         """Return one site's value on all sites, so that they make the same decision.
 
         Use it to stop early, for example. It waits for the other sites to reach this step.
-        Independent sites that do not divide the batch each get their own value.
+        Independent sites that do not divide the batch each get their own value, as do those of a
+        finished job. Otherwise the value is that of the site that has trained longest.
 
         Args:
             value: A number, or another small value that JSON can represent.
@@ -294,6 +295,8 @@ class Site:
         """
         if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
             raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
+        if self.finished and self._data.selection and len(self.sites) > 1 and self.rank == 0:
+            inform(f"the job has finished with one model, and each site now keeps its own {name}")
         with self._communicating():
             if self._launch.is_divided:
                 return cast(_Value, self._launch.world.broadcast(value))

@@ -63,7 +63,7 @@ def test_generated_scripts_keep_their_batches_and_learning_rates(cluster, seed):
     for scenario, own, *records in zip(data_scripts.generate(seed), expected, *results):
         print(scenario)
         check_scenario(scenario, own, records)
-    for text in ("learning rate", "shuffle differently", "same batches", "skips from"):
+    for text in ("learning rate", "shuffle differently", "same batches", "skips from", "Traceback"):
         assert not any(text in site.output for site in sites), cluster.describe()
 
 

@@ -226,6 +226,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
     )
     for output in cluster.results([first, second]):
         assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
+        assert "learning rate at step" not in output
     assert are_equal(*(load(site.directory / "trained") for site in (first, second)))
 
     first.program = [EXAMPLES / script, "--steps=1500"]

@@ -118,10 +118,10 @@ def attach(outer: Any, source: Source) -> contextlib.ExitStack:
     undo = attributes[_UNDO] = contextlib.ExitStack()
     undo.callback(attributes.pop, _UNDO)
     if loader is None:
-        _intercept(outer, lambda iterate: _split_batches(source, length_of(outer), iterate), undo)
+        _intercept(outer, functools.partial(_split_batches, source), undo)
     else:
         _attach_to_data_loader(loader, source, undo)
-    _intercept(outer, lambda iterate: source.deliver(iterate()), undo)
+    _intercept(outer, lambda _, iterate: source.deliver(iterate()), undo)
     return undo
 
 
@@ -181,16 +181,17 @@ def length_of(loader: Any) -> int | None:
 
 def _intercept(
     loader: Any,
-    replacement: Callable[[Callable[[], Iterator[Any]]], Iterator[Any]],
+    replacement: Callable[[int | None, Callable[[], Iterator[Any]]], Iterator[Any]],
     undo: contextlib.ExitStack,
 ) -> None:
-    """Replace `iter(loader)`. The replacement receives a function that calls the original."""
+    """Replace `iter(loader)`. The replacement receives its length and the original function."""
     original = type(loader)
+    identity = id(loader)  # a reference would keep its workers alive as long as the new class
 
     def iterate(own: Any) -> Iterator[Any]:
-        if own is not loader:  # a copy
+        if id(own) != identity:  # a copy
             return original.__iter__(own)  # type: ignore[no-any-return]
-        return replacement(functools.partial(original.__iter__, own))
+        return replacement(length_of(own), functools.partial(original.__iter__, own))
 
     try:
         members = {"__iter__": iterate, "__slots__": (), _UNDO: undo}
@@ -212,8 +213,8 @@ def _attach_to_data_loader(loader: Any, source: Source, undo: contextlib.ExitSta
         undo.callback(vars(loader).update, {name: getattr(loader, name)})
         vars(loader)[name] = value  # some attributes are read-only
 
-    def begin(iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        return source.open(source.passes.begin(length_of(loader)), iterate)
+    def begin(length: int | None, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        return source.open(source.passes.begin(length), iterate)
 
     streams = source.passes.streams
     is_stream = isinstance(loader.dataset, IterableDataset)

@@ -18,6 +18,17 @@ class Schedule(NamedTuple):
     ticks: Sequence[int]  # by which the script advances each in every step, or 0
     since_step: int  # from which the site has missed no step
     is_matching: bool  # whether these are known to be the job's rates
+    batch_size: int  # the samples of a step, which may differ between sites with whole batches
+
+    def in_steps_of(self, batch_size: int) -> "Schedule":
+        if batch_size == self.batch_size:
+            return self
+        return self._replace(
+            step=self.step * self.batch_size // batch_size,
+            counters=(),
+            since_step=self.since_step * self.batch_size // batch_size,
+            batch_size=batch_size,
+        )
 
 
 class Reference(NamedTuple):
@@ -85,11 +96,13 @@ class Reports:
                 return Order.from_json(order)
         return None
 
-    def reference(self, status: Status) -> Reference | None:
+    def reference(self, status: Status, batch_size: int) -> Reference | None:
         """Return the site that has followed the job's schedule longest, unless it is this one."""
         others = other_sites(status)
         candidates = {
-            site["rank"]: Reference(site["name"], Schedule(*script_of(site)["schedule"]))
+            site["rank"]: Reference(
+                site["name"], Schedule(*script_of(site)["schedule"]).in_steps_of(batch_size)
+            )
             for site in others
             if "schedule" in script_of(site)
         }

@@ -102,4 +102,5 @@ class ScheduleKeeper:
             ticks=self._schedulers.ticks,
             since_step=self._since_step,
             is_matching=self._rates.is_matching,
+            batch_size=self._driver.batch_size,
         )

@@ -440,7 +440,7 @@ class ThreadedDriver(Driver):
             thread.status["job_name"],
             thread.site_names(),
             name=thread.own_name(),
-            reference=self.reports.reference(thread.status),
+            reference=self.reports.reference(thread.status, self.batch_size),
         )
         if division := thread.division:
             progress = progress._replace(

@@ -281,7 +281,9 @@ STEPS_PER_EPOCH = 40
 EPOCHS = 6
 
 
-def train_epochs(directory, interval, passes_scheduler=True, absence=None, lr=1, **options):
+def train_epochs(
+    directory, interval, passes_scheduler=True, absence=None, lr=1, awaits_second=False, **options
+):
     """Train with an ordinary loop, which knows nothing of the job's step, and saves no site.
 
     Return the script's epoch, the samples and the optimizer's learning rate in each of the job's
@@ -299,6 +301,7 @@ def train_epochs(directory, interval, passes_scheduler=True, absence=None, lr=1,
     rates = []
     optimizer.register_step_post_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
     invited = pathlib.Path(directory, "../invited")
+    arrived = pathlib.Path(directory, "../arrived")
     if absence == "late" or first_epoch:
         wait_until(invited.exists, 100)
 
@@ -306,20 +309,25 @@ def train_epochs(directory, interval, passes_scheduler=True, absence=None, lr=1,
     steps = {}
     with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
         site.shard(loader)
+        pathlib.Path(directory, "started").touch()
+        if awaits_second:
+            wait_until(pathlib.Path(directory, "../b/started").exists, 100)
         assert site.step == first_epoch * STEPS_PER_EPOCH
         for epoch in range(first_epoch, EPOCHS):
             sizes = []
             for batch in loader:
                 step = site.step
                 sizes.append(len(batch))
-                time.sleep(0.5 if invited.exists() and len(site.sites) == 1 else 0.03)
+                if directory.endswith("b") and (absence != "restart" or first_epoch):
+                    arrived.touch()
+                time.sleep(1 if invited.exists() and not arrived.exists() else 0.03)
                 optimizer.step()
                 if interval == "step":
                     scheduler.step()
                 steps[step] = {"epoch": epoch, "samples": batch.tolist(), "lr": rates[-1]}
                 if step == 2.25 * STEPS_PER_EPOCH:
                     invited.touch()
-                if absence == "restart" and not first_epoch and step >= STEPS_PER_EPOCH + 5:
+                if absence == "restart" and not first_epoch and epoch == 1 and len(sizes) == 5:
                     os._exit(1)
             assert sizes
             if interval == "epoch":
@@ -330,7 +338,7 @@ def train_epochs(directory, interval, passes_scheduler=True, absence=None, lr=1,
 
 def train_two_sites(cluster, absence=None, **second_options):
     program = "site_data_test.train_epochs"
-    first = cluster.add("a", program=program)
+    first = cluster.add("a", program=program, awaits_second=absence != "late")
     second = cluster.add("b", program=program, absence=absence, **second_options)
     if absence == "restart":
         assert second.result() is None

@@ -501,6 +501,8 @@ def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
     first.kill()
     assert second.result(), cluster.describe()
     for error, before, after in second.result():
+        # The script counts the step in which the error occurs.
+        assert after["site"].pop("script_samples") >= before["site"].pop("script_samples")
         assert error == "TimeoutError" and after == before and error_of(after) < 0.1
 
 

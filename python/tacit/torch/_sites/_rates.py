@@ -86,8 +86,7 @@ class LearningRates:
             return
         self._check_report(step, reference, slack)
         job = reference.schedule.lrs
-        is_plausible = self._state is _State.UNCHECKED and _are_within(job, [own], _LOOSE_TOLERANCE)
-        self._corrections = () if self.is_matching or is_plausible else job
+        self._corrections = () if self.is_matching or self._is_plausible(job) else job
 
     def correct(self, optimizer: Any) -> None:
         """Give an optimizer the job's rate until `restore`, if the script's differs."""
@@ -100,6 +99,13 @@ class LearningRates:
     def restore(self) -> None:
         while self._replaced:
             _set_lr(*self._replaced.pop())
+
+    def _is_plausible(self, job: Sequence[float]) -> bool:
+        """Before a comparison, accept rates that have been near the job's since the skip."""
+        first_and_last = [self._history[0][1], self.latest]
+        return self._state is _State.UNCHECKED and _are_within(
+            job, first_and_last, _LOOSE_TOLERANCE
+        )
 
     def _check_report(self, step: int, reference: Reference, slack: int) -> None:
         """Compare a reported rate with this site's rates around the same step."""

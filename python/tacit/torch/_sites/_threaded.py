@@ -378,12 +378,13 @@ class ThreadedDriver(Driver):
     ) -> None:
         """Serve the current offer, if any.
 
-        Continue while training must pause, and until an offer satisfies `until`.
+        Continue while training must pause, and until an offer satisfies `until`. Without
+        `may_pause`, wait only for slower sites, and not for missing ones.
         """
         reported, wait_s = set[str](), 0.0
         while True:
             offer, must_wait, progress = self._ranks.on_rank_0(
-                functools.partial(self._decide, wait_s, reported, begins_step)
+                functools.partial(self._decide, wait_s, reported, begins_step, may_pause)
             )
             self.progress = progress._replace(
                 share=progress.share._replace(rank=self._world.rank, ranks=self._world.size)
@@ -396,12 +397,12 @@ class ThreadedDriver(Driver):
                 if preemption:
                     preemption.disarm()
                 raise SystemExit(EXIT_CODE)
-            if self.is_finished or (until is None and not (must_wait and may_pause)):
+            if self.is_finished or (until is None and not must_wait):
                 return
             wait_s = _WAIT_S
 
     def _decide(
-        self, wait_s: float, reported: set[str], begins_step: bool
+        self, wait_s: float, reported: set[str], begins_step: bool, may_pause: bool
     ) -> tuple[Offer | None, bool, Progress]:
         """On rank 0, return the current offer, whether training must pause, and the progress."""
         thread = self._thread
@@ -412,7 +413,7 @@ class ThreadedDriver(Driver):
         offer = offer and thread.claim()  # skipping steps may have changed it
         self._is_held = thread.holds_script()
         thread.waited_s += time.monotonic() - before if self._is_open else 0
-        obstacle = thread.obstacle()
+        obstacle = thread.obstacle() if may_pause else ""
         if not obstacle or wait_s == 0:  # a pause begins with the first wait
             self._unobstructed_s = time.monotonic()
             self._deadline_s = thread.clock.now() + self._script.options.timeout_s

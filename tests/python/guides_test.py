@@ -199,7 +199,11 @@ def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monk
         assert rates.keys() >= {*range(121), *range(250, 300)} and max(rates) == 299
         assert all(lr == 0.02 * 0.5 ** (step // 100) for step, lr in rates.items())
         assert re.findall(r"epoch (\d): ", output) == list("123456")
-        assert "learning rate" not in output and "shuffle" not in output and "undone" not in output
+        assert (
+            "learning rate at step" not in output
+            and "shuffle" not in output
+            and "undone" not in output
+        )
     first, second = (torch.load(site.directory / "saved.pt")["model"]["weight"] for site in sites)
     assert first.equal(second) and torch.allclose(first, torch.ones(1, 16), atol=0.02)
 

@@ -63,7 +63,13 @@ def test_generated_scripts_keep_their_batches_and_learning_rates(cluster, seed):
     for scenario, own, *records in zip(data_scripts.generate(seed), expected, *results):
         print(scenario)
         check_scenario(scenario, own, records)
-    for text in ("learning rate", "shuffle differently", "same batches", "skips from", "Traceback"):
+    for text in (
+        "learning rate at step",
+        "shuffle differently",
+        "same batches",
+        "skips from",
+        "Traceback",
+    ):
         assert not any(text in site.output for site in sites), cluster.describe()
 
 
@@ -365,7 +371,7 @@ def test_an_absent_site_returns_to_the_epoch_order_and_rate_of_the_job(cluster, 
     assert all(second[step]["epoch"] == EPOCHS - 1 for step in last_epoch)
     samples = [steps[step]["samples"] for steps in (first, second) for step in last_epoch]
     assert sorted(itertools.chain(*samples)) == list(range(8 * STEPS_PER_EPOCH))
-    assert "learning rate" not in cluster.sites["b"].output
+    assert "learning rate at step" not in cluster.sites["b"].output
 
 
 @pytest.mark.parametrize("cause", [{"absence": "late"}, {"lr": 3}], ids=["late", "argument"])

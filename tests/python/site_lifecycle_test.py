@@ -177,6 +177,8 @@ def test_a_requeue_during_a_partition_merges_with_its_job(cluster, is_dropped):
     cluster.await_training(first, second)
     assert first.job_name == name and "has a more advanced model" in first.output
     assert min(event["samples"] for event in second.recent("samples", first.started)) > 16 * 300
+    # The restarted job reuses the generation and the sample counts of the rounds that were lost.
+    first.events = first.recent("samples")
     cluster.finish(first, second)
 
 

@@ -221,9 +221,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
         "a", ranks=2 if script == "with_fsdp.py" or batch == "divide" else 1, program=program(1200)
     )
     ranks = first.ranks + (batch == "grow")
-    second = cluster.add(
-        "b", ranks=ranks, program=program(1200 // ranks if batch == "grow" else 1200)
-    )
+    second = cluster.add("b", ranks=ranks, program=program(1200 * first.ranks // ranks))
     for output in cluster.results([first, second]):
         assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
         assert "learning rate at step" not in output

@@ -1,4 +1,4 @@
-// Trains with `auto` as one site. Prints the samples and the checksum of each shared model that it has in
+// Trains with `auto` as one site. Prints the step and the checksum of each shared model that it has in
 // common with another site.
 #include <fmt/format.h>
 
@@ -30,15 +30,13 @@ void train(const std::string& spec) {
   std::fflush(stdout);
   for (int steps = 0; steps < shared_steps;) {
     std::this_thread::sleep_for(to_duration(step_s));
-    loop.report_work({}, step_s);
     if (loop.begin_step({.lr = 0.02})) loop.end_step();
     if (loop.size() == 1) continue;
-    fmt::print("{} {:08x}\n", loop.total_samples(), storage.checksum());
+    fmt::print("{} {:08x}\n", loop.record().model_step, storage.checksum());
     ++steps;
   }
-  storage.is_training = false;
   loop.end();
-  fmt::print("{} {:08x}\n", loop.total_samples(), storage.checksum());
+  fmt::print("{} {:08x}\n", loop.record().model_step, storage.checksum());
 }
 
 }  // namespace

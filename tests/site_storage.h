@@ -12,7 +12,7 @@
 
 namespace tacit::test {
 
-// Each pass that sends takes a noisy step toward a model of ones, unless the site happens to be busy.
+// Each pass that sends takes a noisy step toward a model of ones.
 class SiteStorage : public ModelStorage {
  public:
   SiteStorage(std::vector<float> model, Key key)
@@ -25,31 +25,25 @@ class SiteStorage : public ModelStorage {
   }
   void put(TensorList tensors, std::size_t first, Buffer from) override {
     if (tensors.role != Role::parameters) return;
-    received_.resize(first + from.size);
-    std::copy_n(from.data, from.size, received_.data() + first);
+    std::copy_n(from.data, from.size, shared.data() + first);
   }
   bool is_direct() const override { return false; }
   bool runs_passes() const override { return true; }
 
   void run_pass(tacit_pass& pass) override {
-    constexpr double busy_prob = 0.2;
     key_ = key_.at(0);
-    if (pass.kind == TACIT_PASS_SEND && is_training && key_.at(1).uniform() > busy_prob) return send(pass);
+    if (pass.kind == TACIT_PASS_SEND) return send(pass);
     add({pass.mean, pass.mean_count}, shared);
-    if (pass.kind == TACIT_PASS_ROLL_BACK) add({pass.own, pass.own_count}, residual_);
+    if (pass.kind == TACIT_PASS_APPLY) add({pass.own, pass.own_count}, residual_);
     if (pass.kind == TACIT_PASS_MEASURE) pass.squared_norm = ops::dot(buffer_of(shared), buffer_of(shared));
     if (pass.kind == TACIT_PASS_COMMIT) {
       std::ranges::transform(shared, residual_, shared.begin(), std::plus());
       std::ranges::fill(residual_, 0);
     }
-    if (pass.kind != TACIT_PASS_REPLACE) return;
-    const bool has_new_model = received_.size() == shared.size();
-    if (has_new_model) shared = std::exchange(received_, {});
-    if (has_new_model || pass.mean_count > 0) std::ranges::fill(residual_, 0);
+    if (pass.kind == TACIT_PASS_RESET) std::ranges::fill(residual_, 0);
   }
 
   std::vector<float> shared;
-  bool is_training = true;
 
  private:
   static void add(std::span<const tacit_sparse_term> terms, std::vector<float>& sum) {
@@ -69,10 +63,9 @@ class SiteStorage : public ModelStorage {
     for (const tacit_sparse_term& term : std::span(pass.own, pass.own_count)) {
       if (term.size > 0) send_range(term.first, term.size);
     }
-    pass.work = {.steps = 1, .samples = 4, .lr_sum = lr, .step_s = 0, .overhead_s = 0, .job_batch_size = 0};
   }
 
-  std::vector<float> residual_, received_;
+  std::vector<float> residual_;
   Key key_;
 };
 

@@ -56,21 +56,19 @@ typedef struct tacit_rows {
   float* own;          /* receives this site's moments */
 } tacit_rows;
 
-/* The operations of tacit_storage.run_pass. All but the first leave the trained model as it is. Each also
- * adds the terms of `mean` to the shared model, in order and without fused multiply-add. */
+/* The operations of tacit_storage.run_pass. Each first adds the terms of `mean` to the shared model, in order
+ * and without fused multiply-add. `change` is what training has added to the model and no pass has sent. */
 typedef enum tacit_pass_kind {
-  /* Contributes the change that training has made since the caller last wrote the model:
-   *   residual = factor * row weights * change + decay * residual
-   *   encode residual + lead * change into `own`, and subtract the decoded message from the residual
-   *   model = new shared model + share * residual + own
-   * A site that has no work to send, or is busy, only adds `mean`. */
+  /* residual = factor * row weights * change + decay * residual
+   * encode residual + lead * change into `own`, and subtract the decoded message from the residual
+   * model = shared model + share * residual + own */
   TACIT_PASS_SEND = 0,
-  TACIT_PASS_APPLY = 1,     /* Only adds `mean`. */
-  TACIT_PASS_ROLL_BACK = 2, /* Adds `own` to the residual. */
-  TACIT_PASS_COMMIT = 3,    /* Moves the residual to the shared model. */
-  /* Makes the parameters from `write`, if any, the shared model. With those or a `mean`, the site has missed
-   * rounds, and clears its residual. */
-  TACIT_PASS_REPLACE = 4,
+  /* residual = residual + own
+   * model = shared model + share * residual + change */
+  TACIT_PASS_APPLY = 1,
+  TACIT_PASS_COMMIT = 2, /* Adds the residual to the shared model, and then resets. */
+  TACIT_PASS_REPLAY = 3, /* Only adds `mean`. If there is one, a reset precedes the next step. */
+  TACIT_PASS_RESET = 4,  /* Clears the residual, and replaces the model with the shared model. */
   TACIT_PASS_MEASURE = 5 /* Sets `squared_norm` to that of the shared model. */
 } tacit_pass_kind;
 
@@ -78,18 +76,15 @@ typedef struct tacit_pass {
   int kind; /* a tacit_pass_kind */
   const tacit_sparse_term *own, *mean;
   size_t own_count, mean_count;
-  long long total_samples; /* in the shared model after the pass */
+  long long model_step; /* the job's steps in the shared model after the pass */
   const tacit_rows* matrices;
   size_t matrix_count;
   float factor, decay, share, lead;
-  int has_unsent_work; /* the residual holds the work of an aborted round */
   const size_t* sample_indices;
   size_t sample_count;
   /* The results, which are zero on entry. */
   float* samples;      /* the elements of the change at `sample_indices` */
   double squared_norm; /* of the change */
-  double codec_s;      /* the part of the pause that is proportional to the size of the model */
-  tacit_work work;     /* in the change */
 } tacit_pass;
 
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
@@ -105,9 +100,7 @@ typedef struct tacit_storage {
   int (*synchronize)(void* user);
   /* Optional, for a site whose method has TACIT_METHOD_LOOKAHEAD. The caller then keeps the shared model and
    * the residual wherever it likes, and the session holds only a log of rounds, and a copy of the model while
-   * it joins. For the parameters, `read` returns the shared model, and `write` delivers all of its
-   * replacement, in order. After TACIT_STEP_RESTORED, the caller must clear the residual. It may call
-   * tacit_exchange_status and tacit_total_samples. */
+   * it joins. For the parameters, `read` and `write` access the shared model. */
   int (*run_pass)(void* user, tacit_pass* pass);
   /* Optional, with `run_pass`. Stores the checksum of `size` elements of the shared model from `first` on:
    * the sum of (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model, reinterpreted as a

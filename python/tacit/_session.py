@@ -146,7 +146,7 @@ class Session:
     @property
     def step_flags(self) -> StepFlag:
         """The events of the current step, or of the last one if none is in progress."""
-        return StepFlag(library.tacit_step_flags(self._handle))
+        return StepFlag(library.tacit_step_flags(self._handle) if self._finalizer.alive else 0)
 
     def stats(self) -> dict[str, Any]:
         """Return the summary that `tacit run --json` prints, as of the last log record.
@@ -364,6 +364,32 @@ class Session:
     def _set_moment_callback(self, read: Callable[[int, int], None]) -> None:
         self._callbacks.append(callback := _callbacks.moment_callback(read))
         check(library.tacit_set_moment_callback(self._handle, callback, None))
+
+    def _start_site(self, on_wait: Callable[[], None]) -> None:
+        """Like `start`, but call `on_wait` about every 0.1 s while any call is blocked."""
+        callback = _callbacks.wait_callback(on_wait)
+        self._callbacks.append(callback)
+        check(library.tacit_set_interrupt_callback(self._handle, callback, None))
+        self._call(library.tacit_start)
+
+    def _describe_batch(self, batch: _native.Batch) -> None:
+        self._call(library.tacit_describe_batch, ctypes.byref(batch))
+
+    def _record(self) -> _native.Record:
+        record = _native.Record()
+        check(library.tacit_get_record(self._handle, ctypes.byref(record)))
+        return record
+
+    def _site_names(self) -> tuple[str, ...]:
+        names = (library.tacit_member_name(self._handle, rank) for rank in range(self.size))
+        return tuple(name.decode().removeprefix("site ") for name in names)
+
+    def _exchange_status(self, report: str) -> dict[str, Any]:
+        text = ctypes.c_char_p()
+        # Not `check`, which would consume the pending exception of an earlier callback.
+        if library.tacit_exchange_status(self._handle, report.encode(), ctypes.byref(text)) < 0:
+            raise Error(library.tacit_last_error().decode(errors="replace"))
+        return dict(json.loads(text.value or b"{}"))
 
     def _at_exit(self) -> None:
         """Shut down without knowing whether the script has succeeded.

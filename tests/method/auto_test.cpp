@@ -109,13 +109,13 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   const auto plan_for = [](double overhead_s) {
     const LinkStats link{.elements = 1e6, .s_per_byte = 1e-6, .step_s = 0.1, .overlaps = true};
     const auto schedule = schedules().make("auto");
-    const auto state = schedule->start({.nodes = 2, .is_time_based = true});
+    const auto state = schedule->start({.nodes = 2, .has_sites = true});
     state->on_probe(link);
     for (long round = 0; round < 40; ++round) {
       const double bytes = state->message_plan().bits / 8 * link.elements,
                    transfer_s = bytes * link.s_per_byte;
       AverageStats stats{round, 0, 0, 0};
-      stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4, true, round % 3 ? overhead_s : 0};
+      stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4 + overhead_s, true, 0.004};
       state->on_average(stats);
     }
     return std::pair(state->period(), state->message_plan().bits);

@@ -141,9 +141,8 @@ def train(
                     steps=steps,
                     loss=loss.item(),
                     sites=sorted(site.sites),
-                    generation=site._driver._thread.status["generation"],
+                    generation=site._driver._job.session.generation,
                     checksum=checksum(state),
-                    share=site._driver.progress.share,
                     **site.state_dict(),
                 )
             if rank == 0 and steps % save_every == 0:

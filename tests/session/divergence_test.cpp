@@ -57,7 +57,7 @@ void flip_bit(float& value) {
 // Takes steps that have one round each.
 void train(ExternalLoop& loop, VectorStorage& storage, int steps) {
   for (int step = 0; step < steps; ++step) {
-    if (loop.method().is_time_based()) loop.report_work({.steps = 1, .samples = 1}, step_s);
+    loop.set_step_time(step_s);
     if (!loop.begin_step({.lr = 1.0 / (step + 10)})) continue;
     for (float& value : storage.model) value += 1e-4F * static_cast<float>(loop.rank() + 1);
     loop.end_step();

@@ -154,7 +154,7 @@ TEST_F(ModelTransfer, CatchesUpWhileRoundsContinue) {
 
 TEST_F(ModelTransfer, ARecentCheckpointNeedsOnlyTheMissedRounds) {
   run_round();
-  LoggedModel checkpoint(sites[0].values, sites[0].log.version().samples);
+  LoggedModel checkpoint(sites[0].values, sites[0].log.version().step);
   double missed_bytes = 0;
   for (int k = 0; k < 20; ++k) missed_bytes += run_round();
   trains = false;
@@ -165,7 +165,7 @@ TEST_F(ModelTransfer, ARecentCheckpointNeedsOnlyTheMissedRounds) {
 
 TEST_F(ModelTransfer, ReplacesACheckpointThatIsOlderThanTheLog) {
   run_round();
-  LoggedModel checkpoint(sites[0].values, sites[0].log.version().samples);
+  LoggedModel checkpoint(sites[0].values, sites[0].log.version().step);
   for (double bytes = 0; bytes < 2 * LoggedModel::bytes;) bytes += run_round();
   join(checkpoint);
   expect_caught_up(checkpoint);

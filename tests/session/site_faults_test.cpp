@@ -24,13 +24,14 @@ struct Checkpoint {
 // Saves a checkpoint after every pass, so a failed site may have a round that no other site has completed.
 struct Site final : SiteStorage {
   Site(const Checkpoint& start, Key key)
-      : SiteStorage(start.model, key), state(*this, elements, start.version.samples), saved{start} {}
+      : SiteStorage(start.model, key), state(*this, elements, start.version.step), saved{start} {}
 
   void run_pass(tacit_pass& pass) override {
     SiteStorage::run_pass(pass);
     log.record(pass);
-    if (pass.kind == TACIT_PASS_REPLACE && pass.mean_count > 0) ++replayed_rounds;
-    if (pass.kind != TACIT_PASS_REPLACE) saved.push_back({shared, log.version()});
+    if (pass.kind == TACIT_PASS_REPLAY && pass.mean_count > 0) ++replayed_rounds;
+    if (pass.kind != TACIT_PASS_REPLAY && pass.kind != TACIT_PASS_RESET)
+      saved.push_back({shared, log.version()});
   }
   void put(TensorList tensors, std::size_t first, Buffer from) override {
     if (!may_need_model) fail("a failure has been repaired with the whole model");
@@ -42,7 +43,7 @@ struct Site final : SiteStorage {
   LookaheadState state;
   RoundLog& log = state.log;
   std::vector<Checkpoint> saved;
-  long long start_samples = log.version().samples;  // before any download
+  long long start_step = log.version().step;  // before any download
   std::optional<double> upload_rate;
   bool may_need_model = false;
   static inline long replayed_rounds = 0;
@@ -94,11 +95,10 @@ class Job {
   class Program final : public NodeProgram {
    public:
     Program(Job& job, RunState& state, Engine& engine)
-        : job_(job),
-          site_(job.sites_.at(job.backend_->members()[static_cast<std::size_t>(engine.rank())])),
-          step_s_(dynamic_cast<SiteClock&>(engine).pace_by_time()) {
+        : job_(job), site_(job.sites_.at(job.backend_->members()[static_cast<std::size_t>(engine.rank())])) {
       state.config().storage = &site_;
-      state.config().model.total_samples = site_.start_samples;
+      state.config().model.model_step = site_.start_step;
+      state.config().model.first_step = site_.start_step;
       synchronizer_ = state.make_synchronizer(engine, nullptr);
     }
 
@@ -107,9 +107,10 @@ class Job {
       synchronizer_->begin_phase();
       for (;;) {
         switch (synchronizer_->poll()) {
+          case Synchronizer::Need::report: synchronizer_->submit_report({}); break;
           case Synchronizer::Need::batch:
             job_.check(site_, synchronizer_->step());
-            synchronizer_->submit_batch({.has_loss = false, .step_s = step_s_});
+            synchronizer_->submit_batch({.has_loss = false});
             break;
           case Synchronizer::Need::update: synchronizer_->submit_update(); break;
           case Synchronizer::Need::messages: return true;
@@ -122,7 +123,6 @@ class Job {
    private:
     Job& job_;
     Site& site_;
-    const double step_s_;
     std::unique_ptr<Synchronizer> synchronizer_;
     long phases_ = 0;
   };
@@ -141,7 +141,7 @@ class Job {
                      download = recent_checkpoint(members_[next_key().below(members_.size())]);
     sites_.erase(member);
     Site& site = sites_.try_emplace(member, own, next_key()).first->second;
-    if (own.version.samples > download.version.samples) return;
+    if (own.version.step > download.version.step) return;
     site.shared = download.model;
     site.log.adopt(download.version);
   }
@@ -153,10 +153,10 @@ class Job {
     members_ = backend_->members();
     resynchronized_.clear();
     checksums_.clear();
-    saved_samples_ = 0;
+    saved_step_ = 0;
     for (const int member : members_) {
       Site& site = sites_.at(member);
-      saved_samples_ = std::max(saved_samples_, site.saved.back().version.samples);
+      saved_step_ = std::max(saved_step_, site.saved.back().version.step);
       site.may_need_model = !were_in_step;
       site.upload_rate = next_key().uniform() < 0.2 ? std::optional(4000.0) : std::nullopt;
     }
@@ -166,13 +166,13 @@ class Job {
     resynchronized_.insert(&site);
     if (checksums_.try_emplace(step, site.checksum()).first->second != site.checksum())
       fail("the shared models differ at step {} of generation {}", step, backend_->generation());
-    if (site.log.version().samples < saved_samples_)
-      fail("generation {} is at sample {}, behind a checkpoint at {}", backend_->generation(),
-           site.log.version().samples, saved_samples_);
+    if (site.log.version().step < saved_step_)
+      fail("generation {} is at step {}, behind a checkpoint at {}", backend_->generation(),
+           site.log.version().step, saved_step_);
     if (!std::ranges::all_of(site.shared, [](float x) { return std::abs(x) < 10; }))
       fail("training has diverged");
     const bool has_learned = std::accumulate(site.shared.begin(), site.shared.end(), 0.0) > 0;
-    if (step == steps && site.log.version().samples > 0 && !has_learned) fail("the model has not learned");
+    if (step == steps && site.log.version().step > 0 && !has_learned) fail("the model has not learned");
   }
 
   Key key_;
@@ -183,7 +183,7 @@ class Job {
   std::vector<int> members_ = backend_->members();
   std::map<long, std::uint32_t> checksums_;  // by step
   std::set<const Site*> resynchronized_;
-  long long saved_samples_ = 0;
+  long long saved_step_ = 0;
 };
 
 // Returns false if all sites that had the model failed at once, which ends a simulation.

@@ -65,7 +65,12 @@ class Rows(ctypes.Structure):
 
 
 class PassKind(enum.IntEnum):
-    SEND, APPLY, ROLL_BACK, COMMIT, REPLACE, MEASURE = range(6)
+    SEND = 0
+    APPLY = 1
+    COMMIT = 2
+    REPLAY = 3
+    RESET = 4
+    MEASURE = 5
 
 
 class Pass(ctypes.Structure):
@@ -75,20 +80,17 @@ class Pass(ctypes.Structure):
         ("mean", ctypes.POINTER(SparseTerm)),
         ("own_count", _size),
         ("mean_count", _size),
-        ("total_samples", ctypes.c_longlong),
+        ("model_step", ctypes.c_longlong),
         ("matrices", ctypes.POINTER(Rows)),
         ("matrix_count", _size),
         ("factor", ctypes.c_float),
         ("decay", ctypes.c_float),
         ("share", ctypes.c_float),
         ("lead", ctypes.c_float),
-        ("has_unsent_work", _int),
         ("sample_indices", ctypes.POINTER(_size)),
         ("sample_count", _size),
         ("samples", _pointer),
         ("squared_norm", ctypes.c_double),
-        ("codec_s", ctypes.c_double),
-        ("work", _native.Work),
     ]
 
 
@@ -97,12 +99,12 @@ def _callback(*arguments: type) -> type:
 
 
 class _Callbacks(ctypes.Structure):
-    """A struct whose callbacks are the methods of `target` with the same names, unless None."""
+    """A struct whose callbacks are the methods of `target` with the same names, if any."""
 
     def __init__(self, target: object, **fields: int) -> None:
         super().__init__(struct_size=ctypes.sizeof(self), **fields)
         for name, field_type, *_ in self._fields_:
-            if hasattr(field_type, "_restype_") and getattr(target, name) is not None:
+            if hasattr(field_type, "_restype_") and getattr(target, name, None) is not None:
                 setattr(self, name, field_type(_guarded(getattr(target, name))))
 
 
@@ -119,6 +121,16 @@ def _guarded(function: Callable[..., Status | None]) -> Callable[..., Status]:
 
 def moment_callback(read: Callable[[int, int], None]) -> object:
     return _callback(_size, _pointer)(_guarded(read))
+
+
+def wait_callback(on_wait: Callable[[], None]) -> object:
+    """Return an interrupt callback that interrupts if a signal handler or `on_wait` raises."""
+
+    def poll() -> None:
+        _run_deferred_handlers()
+        on_wait()
+
+    return _native.InterruptCallback(_guarded(poll))
 
 
 _copy = _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer))

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 7
+ABI = 8
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -64,33 +64,47 @@ class StepFlag(enum.IntFlag):
 
     The caller should reset the rest, such as Adam's step count.
     """
-    ROUND = 16
-    """`end_step` will read and write the parameters."""
-    MODEL_REPLACED = 32
+    MODEL_REPLACED = 16
     """A joining site has brought a more advanced model.
 
-    The caller should discard its unsent changes.
+    The caller should skip to the job's step.
     """
-    NEW_SHARED_MODEL = 64
+    NEW_SHARED_MODEL = 32
     """The step has changed the shared model of a job of sites."""
 
 
 class MethodFlag(enum.IntFlag):
     LOOKAHEAD = 1
-    LOCKSTEP = 2
-    GRADIENTS = 4
-    LOSS = 8
-    OPTIMIZER_STATE = 16
+    GRADIENTS = 2
+    LOSS = 4
+    OPTIMIZER_STATE = 8
 
 
-class Work(ctypes.Structure):
+class Batch(ctypes.Structure):
     _fields_ = [
-        ("steps", ctypes.c_long),
-        ("samples", ctypes.c_longlong),
-        ("lr_sum", ctypes.c_double),
-        ("step_s", ctypes.c_double),
-        ("overhead_s", ctypes.c_double),
-        ("job_batch_size", ctypes.c_longlong),
+        ("steps", ctypes.c_int),
+        ("samples", ctypes.c_int),
+        ("micro_batches", ctypes.c_int),
+        ("groups", ctypes.c_int),
+        ("prefers_pairs", ctypes.c_int),
+        ("ranks", ctypes.c_int),
+    ]
+
+
+class Record(ctypes.Structure):
+    _fields_ = [
+        ("step", ctypes.c_longlong),
+        ("model_step", ctypes.c_longlong),
+        ("splits", ctypes.c_int),
+        ("first_part", ctypes.c_int),
+        ("own_parts", ctypes.c_int),
+        ("total_parts", ctypes.c_int),
+        ("index", ctypes.c_int),
+        ("training_sites", ctypes.c_int),
+        ("has_unequal_ranks", ctypes.c_int),
+        ("coordinator", ctypes.c_int),
+        ("ended_by", ctypes.c_int),
+        ("batch", Batch),
     ]
 
 
@@ -136,7 +150,7 @@ def _load() -> ctypes.CDLL:
         library.tacit_decode_sparse.restype
     ) = None
     library.tacit_send_piece.restype = real
-    library.tacit_total_samples.restype = ctypes.c_longlong
+    library.tacit_member_name.restype = text
     library.tacit_open.argtypes = text, pointer
     arguments_after_session: dict[str, tuple[type, ...]] = {
         "set": (text, text),
@@ -165,8 +179,12 @@ def _load() -> ctypes.CDLL:
         "request_leave": (),
         "exit_barrier": (real,),
         "close": (),
-        "report_work": (pointer,),
-        "total_samples": (),
+        "set_step_time": (real,),
+        "describe_batch": (pointer,),
+        "get_record": (pointer,),
+        "member_name": (integer,),
+        "wait": (real,),
+        "end_job": (),
         "exchange_status": (text, pointer),
         "copy_shared_model": (pointer, size),
         "method_flags": (),

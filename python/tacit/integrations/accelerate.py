@@ -103,24 +103,18 @@ def prepare_site(
     # have saved them too.
     @functools.wraps(save_state)
     def save_shared_state(*args: Any, **kwargs: Any) -> Any:
-        with site.shared_model(
-            only_rank_0=not (
-                site._needs_all_ranks() or accelerator.project_configuration.save_on_each_node
-            )
-        ):
+        with site._model_to_save(accelerator.project_configuration.save_on_each_node):
             # The optimizer's state carries the job's progress, for a script that calls `load_state`
             # itself.
             group = site._replica.optimizers[0].param_groups[0]
-            if site.holds_shared_model and not site._replica.is_sharded:
+            if not site._replica.is_sharded:
                 group["tacit"] = site._progress_dict()
             try:
                 directory = save_state(*args, **kwargs)
             finally:
                 group.pop("tacit", None)
             on_each_node = accelerator.project_configuration.save_on_each_node
-            if (
-                accelerator.is_local_main_process if on_each_node else accelerator.is_main_process
-            ) and site.holds_shared_model:
+            if accelerator.is_local_main_process if on_each_node else accelerator.is_main_process:
                 pathlib.Path(directory, _STATE_FILE).write_text(json.dumps(site._progress_dict()))
         return directory
 

@@ -100,7 +100,6 @@ class SiteCallback(Callback):
             "scheduler": per_step
             + [c.scheduler for c in configs if isinstance(c.scheduler, ReduceLROnPlateau)],
             "state": self._resumed,
-            "scaler": getattr(trainer.precision_plugin, "scaler", None),
         }
         self.site = Site(pl_module, trainer.optimizers, **options | self._options)
         if (
@@ -174,9 +173,6 @@ class SiteCallback(Callback):
             previous, self._skipped = self._skipped, self.site._driver.progress.skipped_steps
             if self._skipped > previous:
                 _skip_steps(trainer, self._skipped - previous, self.site._data.sources[0])
-            # GradScaler has skipped the optimizer.
-            if trainer.global_step == self.site.step + 1 and len(trainer.optimizers) == 1:
-                self.site._count_step()
         if (
             trainer._logger_connector.should_update_logs
             and not trainer.fit_loop._should_accumulate()
@@ -195,9 +191,7 @@ class SiteCallback(Callback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Switch to the shared model."""
         if self.site is not None:
-            self._shared.enter_context(
-                self.site.shared_model(synchronize=bool(_monitored(trainer)))
-            )
+            self._shared.enter_context(self.site.shared_model())
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Agree on the metrics that callbacks monitor, and return to this site's own model."""
@@ -219,12 +213,7 @@ class SiteCallback(Callback):
         if self.site is None:
             return
         # After an exception, the other ranks may be gone.
-        with self.site.shared_model(
-            only_rank_0=trainer.interrupted and not self.site._needs_all_ranks(),
-            synchronize=not trainer.interrupted and bool(_monitored(trainer)),
-        ):
-            if not self.site.holds_shared_model:
-                return
+        with self.site._model_to_save(is_collective=not trainer.interrupted):
             # See WeightAveraging.
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"
             checkpoint[key] = {

@@ -134,9 +134,7 @@ class SiteCallback(TrainerCallback, ExportableState):
         if control.should_training_stop:
             self.on_train_end(args, state, control)
         elif control.should_evaluate or control.should_save:
-            self._shared.enter_context(
-                self.site.shared_model(synchronize=bool(args.metric_for_best_model))
-            )
+            self._shared.enter_context(self.site.shared_model())
 
     on_epoch_end = on_step_end
 

@@ -23,7 +23,6 @@
 #include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
-#include "session/site_policy.h"
 
 struct tacit_session {
   std::shared_ptr<tacit::Backend> backend;
@@ -141,11 +140,12 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "output_dir") return void(options.output_dir = value);
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
+  if (key == "min_sites") return parse_count(key, value, settings.min_sites);
   if (key == "steps") return parse_count(key, value, options.steps);
   if (key == "log_every") return parse_count(key, value, options.log_every);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
-  if (key == "total_samples") return parse_count(key, value, settings.total_samples);
+  if (key == "model_step") return parse_count(key, value, settings.model_step);
   if (constexpr std::string_view prefix = "require."; key.starts_with(prefix))
     return settings.config_entries.push_back({key.substr(prefix.size()), value});
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
@@ -241,11 +241,13 @@ void start(tacit_session& session) {
   const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
   settings.layout = layout_of(parameters);
   settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
-  for (const tacit::BoundTensor& tensor : parameters)
-    settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
   create_backend(session);
+  for (const tacit::BoundTensor& tensor : parameters) {
+    if (!session.backend->connects_sites())  // sites may differ in their precision
+      settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
+  }
   session.loop.emplace(settings, *session.backend, session.memory);
 }
 
@@ -345,7 +347,6 @@ int tacit_method_flags(const tacit_session* session) {
     const tacit::Method method =
         tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
-           (method.needs_lockstep() ? TACIT_METHOD_LOCKSTEP : 0) |
            (method.reads_gradients() ? TACIT_METHOD_GRADIENTS : 0) |
            (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
            (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0);
@@ -363,7 +364,6 @@ int tacit_step_flags(const tacit_session* session) {
          (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
          (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
          (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
-         (session->loop->has_round() ? TACIT_STEP_ROUND : 0) |
          (session->loop->was_replaced() ? TACIT_STEP_MODEL_REPLACED : 0) |
          (session->loop->has_new_shared_model() ? TACIT_STEP_NEW_SHARED_MODEL : 0);
 }
@@ -416,15 +416,29 @@ int tacit_poll(tacit_session* session) {
   return with_loop(session, [](ExternalLoop& loop) { loop.poll(); });
 }
 
-int tacit_report_work(tacit_session* session, const tacit_work* work) {
-  return with_loop(session, [&](ExternalLoop& loop) {
-    loop.report_work({work->steps, work->samples, work->lr_sum, work->overhead_s, work->job_batch_size},
-                     work->step_s);
-  });
+int tacit_wait(tacit_session* session, double seconds) {
+  return with_loop(session, [&](ExternalLoop& loop) { return loop.wait(seconds) ? 1 : 0; });
 }
 
-long long tacit_total_samples(const tacit_session* session) {
-  return session->loop ? session->loop->total_samples() : session->settings.total_samples;
+int tacit_set_step_time(tacit_session* session, double seconds) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.set_step_time(seconds); });
+}
+
+int tacit_describe_batch(tacit_session* session, const tacit_batch* batch) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.describe_batch(*batch); });
+}
+
+int tacit_get_record(tacit_session* session, tacit_record* record) {
+  return with_loop(session, [&](ExternalLoop& loop) { *record = loop.record(); });
+}
+
+const char* tacit_member_name(const tacit_session* session, int rank) {
+  if (!session->loop || rank < 0 || rank >= std::ssize(session->loop->member_names())) return nullptr;
+  return session->loop->member_names()[static_cast<std::size_t>(rank)].c_str();
+}
+
+int tacit_end_job(tacit_session* session) {
+  return with_loop(session, [](ExternalLoop& loop) { loop.end(tacit::SiteState::ending_job); });
 }
 
 // NOLINTNEXTLINE(readability-non-const-parameter): it is written through the Buffer
@@ -435,11 +449,11 @@ int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
   *json = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    const bool is_uploading = session->loop && session->loop->is_uploading();
-    session->job_status = session->backend && !is_inherited(session)
-                              ? tacit::with_advice(session->backend->exchange_status(report), report,
-                                                   session->download, is_uploading)
-                              : "{}";
+    const bool is_connected = session->backend && !is_inherited(session);
+    auto status = nlohmann::json::parse(is_connected ? session->backend->exchange_status(report) : "{}");
+    status["downloaded_bytes"] = session->download.received_bytes;
+    status["missing_bytes"] = session->download.missing_bytes;
+    session->job_status = status.dump();
     *json = session->job_status.c_str();
   });
 }

@@ -7,6 +7,18 @@ namespace tacit {
 AverageScalars::AverageScalars(NodeContext& node)
     : node_(node), scale_(node.method.inner->normalizes_updates()) {}
 
+// The weight is the number of samples since the last round. Weights are uniform if models already mix through
+// gossip or groups, or if the schedule measures consensus distance. Under push-sum, no mass may be left out.
+double AverageScalars::next_weight() const {
+  const Method& method = node_.method;
+  const bool lacks_update = node_.batch.out_of_data || node_.update_rejected;
+  const bool may_abstain = method.has_replayable_rounds() || (lacks_update && !node_.config.push_sum);
+  const long long count = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
+  const bool uniform =
+      method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
+  return static_cast<double>(uniform ? std::min(count, 1LL) : count);
+}
+
 void AverageScalars::open(const UpdateScale::Update& update) {
   weight_ = next_weight();
   Votes votes = node_.votes;
@@ -24,17 +36,11 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   if (node_.method.schedule->adapts_to_link) share_times(stats);
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
-  if (stats.optimizer_steps > 0 && weight_ > 0) {
-    // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
-    // compromise, a round that is much longer or shorter than usual does not look like an instability.
-    scale_scalars()[0] *= std::sqrt(static_cast<double>(stats.optimizer_steps));
-    sums_[samples] = static_cast<double>(stats.samples);
-    sums_[batch_sizes] = weight_;
-    sums_[steps_term] = maximum_term(static_cast<double>(stats.optimizer_steps));
-    sums_[batch_size_term] = maximum_term(std::max(weight_, stats.job_batch_size));
-    if (stats.overhead_s > 0) sums_[overhead_term] = maximum_term(stats.overhead_s);
-    unapplied_ = stats;
-  }
+  // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
+  // compromise, the long rounds during a download do not make the following ones look like an instability.
+  if (node_.method.connects_sites()) scale_scalars()[0] *= std::sqrt(stats.timed_steps);
+  sent_step_ = node_.batch.step;
+  unapplied_samples_ = stats.samples;
   if (weight_ > 0) {
     sums_[lrs] = node_.clamped_lr(node_.batch.step);
     sums_[previous_lrs] = node_.clamped_lr(node_.batch.step - 1);
@@ -48,20 +54,13 @@ std::optional<double> AverageScalars::shared_lr() const {
   return sums_[lrs] / std::max(1.0, node_.engine.size() - vote_totals().abstained);
 }
 
-double AverageScalars::mean_factor() const {
-  if (sums_[samples] == 0) return 1;
-  const int contributors = node_.engine.size() - vote_totals().abstained;
-  const double max_steps = maximum_of(sums_[steps_term], contributors);
-  const double max_batch_size = maximum_of(sums_[batch_size_term], contributors);
-  const double longest = std::max(1.0, sums_[batch_sizes] * (max_steps / sums_[samples]));
-  return std::min(longest, sums_[batch_sizes] * (1 / max_batch_size));
+long long AverageScalars::next_model_step() const {
+  return is_idle() ? node_.model_step : std::max<long long>(node_.model_step, sent_step_ + 1);
 }
 
 // `lr_sum` is not restored, because the aborted update has become part of the residual.
 void AverageScalars::roll_back() {
-  const PeriodStats aborted = std::exchange(unapplied_, {});
-  node_.stats.samples += aborted.samples;
-  node_.stats.optimizer_steps += aborted.optimizer_steps;
+  node_.stats.samples += std::exchange(unapplied_samples_, 0);
 }
 
 void AverageScalars::share_times(const PeriodStats& stats) {
@@ -83,20 +82,20 @@ RoundTimes AverageScalars::shared_times() const {
           maximum_of(sums_[step_term], nodes),
           maximum_of(sums_[codec_term], nodes),
           node_.engine.overlaps_rounds(),
-          maximum_of(sums_[overhead_term], nodes),
           node_.engine.has_async_progress() ? time_slice_s : 0,
           1e3 * minimum_of(sums_[joining_term], 1)};
 }
 
 bool AverageScalars::is_idle() const {
   const Votes totals = vote_totals();
-  return totals.abstained == node_.engine.size() && node_.pacer->skips_empty_round(totals);
+  const bool has_ended = node_.storage != nullptr && totals.out_of_data == node_.engine.size();
+  return totals.abstained == node_.engine.size() && (has_ended || node_.method.has_replayable_rounds());
 }
 
 void AverageScalars::close(double squared_norm) {
   ++node_.global_rounds;
-  unapplied_ = {};
-  node_.total_samples += sample_count();
+  unapplied_samples_ = 0;
+  node_.model_step = next_model_step();
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);
   node_.download.shared_bytes_per_s = stats.times.joining_bytes_per_s;
@@ -154,7 +153,7 @@ void AverageScalars::serialize(Archive& archive) {
 
 void AverageScalars::serialize_common(Archive& archive) {
   if (node_.method.rescales) scale_.serialize(archive);
-  if (node_.method.connects_sites()) archive.scalar("total_samples", node_.total_samples);
+  if (node_.method.connects_sites()) archive.scalar("model_step", node_.model_step);
 }
 
 void AverageScalars::serialize_round(Archive& archive, bool received) {

@@ -47,7 +47,7 @@ class AverageScalars {
   explicit AverageScalars(NodeContext& node);
 
   // Returns this node's weight in the next round, and in the open one.
-  [[nodiscard]] double next_weight() const { return node_.pacer->weight(); }
+  [[nodiscard]] double next_weight() const;
   [[nodiscard]] double weight() const { return weight_; }
   [[nodiscard]] const UpdateScale& scale() const { return scale_; }
 
@@ -59,13 +59,10 @@ class AverageScalars {
   // Returns whether the sums show that the training script has made its last update on all ranks, or that no
   // site has trained.
   [[nodiscard]] bool is_idle() const;
-  // Returns the factor for the mean of the received updates. It is 1 unless nodes have taken different
-  // numbers of steps, and then gives the mean the length of the longest update, unless that would apply some
-  // node's update more than once, or with more than its share of a batch that the nodes divide.
-  [[nodiscard]] double mean_factor() const;
   // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
   [[nodiscard]] std::optional<double> shared_lr() const;
-  [[nodiscard]] long long sample_count() const { return std::llround(sums_[samples]); }
+  // Returns the node's `model_step` once the received round has been applied.
+  [[nodiscard]] long long next_model_step() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
   // Returns the work in an aborted round to the node, so that the next round counts it.
@@ -96,14 +93,8 @@ class AverageScalars {
     received_term,
     confirmed_term,
     first_of_scale,
-    // With time-based steps.
-    samples = first_of_scale + UpdateScale::scalars,
-    batch_sizes,
-    steps_term,
-    batch_size_term,
-    overhead_term,
     // Between sites, unless the schedule adapts to the link.
-    lrs,
+    lrs = first_of_scale + UpdateScale::scalars,
     previous_lrs,
   };
   using Scalars = std::array<double, previous_lrs + 1>;
@@ -122,7 +113,8 @@ class AverageScalars {
   double shared_bytes_ = 0;  // of the round whose cost the open round shares
   double weight_ = 1;
   Scalars sums_{}, sent_{};
-  PeriodStats unapplied_;  // of the open round, if steps are time-based
+  long sent_step_ = 0;
+  long long unapplied_samples_ = 0;  // in the open round
 };
 
 }  // namespace tacit

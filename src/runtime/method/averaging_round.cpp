@@ -96,7 +96,7 @@ void AveragingRound::apply() {
   // After a training script's last update, outer momentum alone must not move its model.
   const bool moves_anchor = node_.buffers.anchor.size > 0 && (is_exact_ || !scalars_.is_idle());
   if (const auto lr = scalars_.shared_lr(); lr && state_ != nullptr && moves_anchor)
-    state_->record(encoded_, averaged(range()), *lr, node_.total_samples + scalars_.sample_count());
+    state_->record(encoded_, averaged(range()), *lr, scalars_.next_model_step());
   // A fragment still holds steps from before the last round, which only the final average includes.
   const bool keeps_model = node_.fragments.size() > 1 && node_.batch.out_of_data && scalars_.is_idle();
   const auto apply_chunk = [&](const Parameters::Visit& visit) {

@@ -50,7 +50,7 @@ float LookaheadRound::planned_lookahead() const {
   if (!is_delayed_) return 1;
   if (node_.rounds.slicing() == Slicing::pipelined) return 2;
   const DelayTiming& timing = node_.schedule.delay_timing();
-  const auto steps = static_cast<float>(std::max(timing.due_step - timing.sent_step, last_steps_));
+  const auto steps = static_cast<float>(timing.due_step - timing.sent_step);
   return std::max(0.6F, (1 + 1 / planned_reliance()) / steps);
 }
 
@@ -78,7 +78,6 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   const float factor = scalars_.scale().factor(planned_freshness() / speed());
   const float share = residual_share * planned_reliance();
   const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
-  if (node_.method.schedule->adapts_to_link) last_steps_ = node_.stats.optimizer_steps;
   // The last node to send may have received the previous round before its own messages had arrived.
   scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   has_begun_ = has_mean_ = false;
@@ -107,7 +106,7 @@ void LookaheadRound::commit_update() {
   if (!is_accepted || (scalars_.weight() == 0 && !withheld)) return;
   if (node_.config.is_external) {
     tacit_pass pass = make_pass(TACIT_PASS_COMMIT);
-    pass.total_samples += scalars_.sample_count();
+    pass.model_step = scalars_.next_model_step();
     return void(run_in_storage(pass));
   }
   ops::combine(node_.buffers.anchor,
@@ -129,17 +128,16 @@ void LookaheadRound::commit_sparse_update(double bytes_per_s) {
   if (!is_accepted || scalars_.weight() == 0) return;
   tacit_pass pass =
       make_pass(TACIT_PASS_APPLY, {}, encodes ? all_reduce_.next_terms(1) : SparseAllReduce::Terms());
-  pass.total_samples += scalars_.sample_count();
+  pass.model_step = scalars_.next_model_step();
+  pass.share = 1;
   run_in_storage(pass);
   if (encodes) committed_s_ = now_s;
 }
 
-// A storage knows only in the pass whether its site has work to send.
 UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   using Terms = SparseAllReduce::Terms;
   UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
-  const bool has_work = scalars_.next_weight() > 0;
-  if (!has_work && !node_.config.is_external) weights = {0, 1, 0, 0};
+  if (scalars_.next_weight() == 0) weights = {0, 1, 0, 0};
   tacit_pass pass =
       make_pass(TACIT_PASS_SEND, weights.lookahead > 0 ? all_reduce_.next_terms(weights.lookahead) : Terms(),
                 has_mean_ ? all_reduce_.mean_terms() : Terms());
@@ -147,22 +145,23 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
       std::tie(weights.factor, weights.decay, weights.share, weights.lead);
   pass.matrices = rows_.matrices().data();
   pass.matrix_count = rows_.matrices().size();
-  pass.has_unsent_work = has_work ? 1 : 0;
   pass.sample_indices = sampler.indices().data();
   pass.sample_count = sampler.indices().size();
   pass.samples = sampler.values();
-  if (!node_.config.is_external) return {run_on_parameters(pass), sampler.project()};
-  pass = run_in_storage(pass);
-  const tacit_work& work = pass.work;
-  node_.add_work({work.steps, work.samples, work.lr_sum, work.overhead_s, work.job_batch_size});
-  return {pass.squared_norm, sampler.project()};
+  const double squared_norm =
+      node_.config.is_external ? run_in_storage(pass).squared_norm : run_on_parameters(pass);
+  return {squared_norm, sampler.project()};
 }
 
 // Undoes an update that must not be sent.
 bool LookaheadRound::accepts(const UpdateScale::Update& update) {
   if (node_.accepts_update({update.squared_norm, [this] { return anchor_squared_norm(); }})) return true;
-  if (!node_.config.is_external) node_.parameters.assign(node_.buffers.anchor);
-  node_.clear_residuals();
+  if (node_.config.is_external) {
+    run_in_storage(make_pass(TACIT_PASS_RESET));
+  } else {
+    node_.parameters.assign(node_.buffers.anchor);
+    node_.clear_residuals();
+  }
   return false;
 }
 
@@ -179,14 +178,12 @@ tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Term
   pass.own_count = own.size();
   pass.mean = mean.data();
   pass.mean_count = mean.size();
-  pass.total_samples = node_.total_samples;
+  pass.model_step = node_.model_step;
   return pass;
 }
 
 tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
-  const double begin_s = node_.engine.now();
   node_.storage->run_pass(pass);
-  storage_s_ += node_.engine.now() - begin_s - pass.codec_s;
   return pass;
 }
 
@@ -244,7 +241,7 @@ bool LookaheadRound::receive() {
   if (is_local_) return true;
   const double begin_s = busy_s();
   const float slice_decay = residual_decay(node_.method.global_codec->error_decay, decay_speed_, false);
-  const bool is_complete = all_reduce_.receive([this] { return scalars_.mean_factor(); }, slice_decay);
+  const bool is_complete = all_reduce_.receive(slice_decay);
   scalars_.cost.codec_s += busy_s() - begin_s;
   scalars_.cost.received_s = all_reduce_.received_s();
   scalars_.cost.confirmed_s = all_reduce_.confirmed_s();
@@ -275,7 +272,7 @@ void LookaheadRound::apply() {
 void LookaheadRound::apply_mean() {
   if (node_.config.is_external) {
     tacit_pass pass = make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms());
-    pass.total_samples += scalars_.sample_count();
+    pass.model_step = scalars_.next_model_step();
     return void(run_in_storage(pass));
   }
   const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
@@ -292,7 +289,7 @@ void LookaheadRound::roll_back() {
   if (lookahead_ == 0) return;
   const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
   if (node_.config.is_external) {
-    run_in_storage(make_pass(TACIT_PASS_ROLL_BACK, all_reduce_.sent_terms(lost_rounds)));
+    run_in_storage(make_pass(TACIT_PASS_APPLY, all_reduce_.sent_terms(lost_rounds)));
     return drop_lookahead();
   }
   node_.parameters.pass(
@@ -322,7 +319,6 @@ void LookaheadRound::serialize_local(Archive& archive) {
 
 void LookaheadRound::serialize(Archive& archive) {
   serialize_local(archive);
-  archive.scalar("last_steps", last_steps_);
   rows_.serialize(archive);
   all_reduce_.serialize(archive);
 }

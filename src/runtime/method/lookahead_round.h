@@ -62,22 +62,18 @@ class LookaheadRound final : public Average {
   void measure_decay_speed(double squared_update);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.
-  [[nodiscard]] double busy_s() const {
-    return node_.engine.now() - node_.engine.traffic().waited_s - storage_s_;
-  }
+  [[nodiscard]] double busy_s() const { return node_.engine.now() - node_.engine.traffic().waited_s; }
 
   NodeContext& node_;
   AverageScalars& scalars_;
   RowWeights rows_;
   SparseAllReduce all_reduce_;
-  double storage_s_ = 0;    // spent in its passes, other than in the codec
   bool is_local_ = false;   // the open round is that of a site on its own
   bool withholds_ = false;  // such rounds have left some of their updates in the residual
   double committed_s_ = 0;  // when the last of them began
   bool is_delayed_ = false;
   double lookahead_ = 0;    // the multiple of the sent message that the model contains
   double share_ = 0;        // and that of the residual, unless `lookahead_` is 0
-  long last_steps_ = 0;     // in a site's previous update
   double decay_speed_ = 1;  // of the residual, relative to the codec's
   double peak_speed_ = 0;   // the largest decay speed that has been measured
   bool has_mean_ = false;   // apply() has left the update to send()

@@ -9,15 +9,17 @@ namespace tacit {
 
 Method Method::with(const Recipe& other) const {
   Method method = make_method(other, make_inner);
-  method.pacing = pacing;
+  method.has_sites = has_sites;
   return method;
 }
 
-bool Method::needs_lockstep() const {
-  if (looks_ahead) return false;
+bool Method::has_replayable_rounds() const {
+  if (!has_sites) return false;
+  if (looks_ahead) return true;
   const bool averages_only = schedule->averages_parameters && !schedule->averages_gradients &&
                              !all_reduces_gradients() && !gossips() && correction == Correction::none;
-  return !averages_only || schedule->is_adaptive || recipe.delay > 0 || is_streaming(recipe);
+  return averages_only && !schedule->is_adaptive && recipe.delay == 0 && !is_streaming(recipe) &&
+         recipe.outer_every == 1;
 }
 
 void Method::connect_sites() {
@@ -27,7 +29,7 @@ void Method::connect_sites() {
     fail("optimizer_state: sites do not share it; use optimizer_state = \"keep\", or the backend \"tcp\"");
   if (looks_ahead && !schedule->adapts_to_link && (schedule->is_adaptive || schedule->averages_gradients))
     fail("schedule: between sites, lookahead requires \"auto\" or a fixed period");
-  pacing = needs_lockstep() ? Pacing::lockstep : Pacing::time;
+  has_sites = true;
 }
 
 double Method::lr(long step, const Horizon& horizon) const {

@@ -28,13 +28,6 @@ enum class OptimizerStatePolicy : unsigned char { keep, average, reset };
 enum class LrScale : unsigned char { none, linear, root };
 enum class OuterOn : unsigned char { averages, gossip };
 
-// What a step is, and so how nodes keep pace with each other.
-enum class Pacing : unsigned char {
-  ranks,     // an optimizer step, which the scripts of all nodes count alike
-  lockstep,  // an optimizer step of sites, whose scripts are otherwise independent
-  time,      // a span of time, in which each site does as much work as it can; see Node::add_work
-};
-
 using InnerFactory = std::function<std::unique_ptr<InnerOptimizer>(const Recipe&)>;
 
 struct Method {
@@ -53,13 +46,13 @@ struct Method {
   LrScale lr_scale = LrScale::none;
   OuterOn outer_on = OuterOn::averages;
   bool looks_ahead = false, rescales = false;
-  Pacing pacing = Pacing::ranks;
+  bool has_sites = false;
 
-  [[nodiscard]] bool connects_sites() const { return pacing != Pacing::ranks; }
-  [[nodiscard]] bool is_time_based() const { return pacing == Pacing::time; }
-  // Returns whether the method is defined only if all nodes take the same steps.
-  [[nodiscard]] bool needs_lockstep() const;
-  // Sets the pacing between sites. Throws Error if the method does not support them.
+  [[nodiscard]] bool connects_sites() const { return has_sites; }
+  // Returns whether the nodes are sites whose shared model changes only in global rounds of the whole model,
+  // so that a site can catch up from a log of those.
+  [[nodiscard]] bool has_replayable_rounds() const;
+  // Makes the nodes sites. Throws Error if the method does not support them.
   void connect_sites();
   // Returns the method of another recipe for the same training loop.
   [[nodiscard]] Method with(const Recipe& other) const;
@@ -75,10 +68,10 @@ struct Method {
   [[nodiscard]] bool all_reduces_gradients() const { return recipe.gradients.name != "none"; }
   // Returns whether gradients are exchanged before the update, so that each node needs its own buffer.
   [[nodiscard]] bool exchanges_gradients() const {
-    return !is_time_based() &&
-           (all_reduces_gradients() || schedule->averages_gradients || recipe.group_size > 1);
+    return all_reduces_gradients() || schedule->averages_gradients || recipe.group_size > 1;
   }
   [[nodiscard]] bool reads_gradients() const {
+    if (has_sites && looks_ahead) return false;
     return exchanges_gradients() || correction == Correction::tracking;
   }
   [[nodiscard]] bool exchanges_models() const { return gossips() || schedule->averages_parameters; }
@@ -95,7 +88,7 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    if (connects_sites()) return schedule->adapts_to_link ? 20 : 22;
+    if (has_sites && !schedule->adapts_to_link) return 17;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   [[nodiscard]] double gradient_buckets(const Layout& layout) const;

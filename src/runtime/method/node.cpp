@@ -134,7 +134,7 @@ bool Node::close_gradients() {
 }
 
 void Node::begin_step() {
-  context_.pacer->count_step();
+  context_.stats.lr_sum += context_.lr();
   averages_before_ = context_.average_count;
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
@@ -145,8 +145,7 @@ void Node::begin_step() {
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
-  // A site keeps training during this wait, and the next round includes that work.
-  if (context_.pacer->trains_during_waits() && context_.rounds.applies_delayed) delayed_.receive();
+  if (!method().has_replayable_rounds() && !batch.out_of_data) context_.model_step = batch.step + 1;
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;
@@ -168,12 +167,12 @@ bool Node::begin_update() {
   }
   // Bias corrections treat a missing gradient as zero; skipping the step would leave a permanent error.
   const bool steps = gradients_.usable() || correction != Correction::none;
-  if (steps && !context_.batch.out_of_data) context_.pacer->count_update();
+  if (steps && !context_.batch.out_of_data) context_.stats.samples += std::llround(context_.batch_size);
   return steps;
 }
 
-void Node::step_optimizer(std::optional<long> earlier_steps) {
-  const long step = earlier_steps.value_or(context_.batch.step - context_.inner_start_step);
+void Node::step_optimizer() {
+  const long step = context_.batch.step - context_.inner_start_step;
   method().inner->step(context_.layout, {parameters(), gradient(), context_.buffers.inner, step, lr()});
 }
 

@@ -30,7 +30,7 @@ class Node {
   [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
   [[nodiscard]] SharedState* shared_state() const { return context_.shared_state; }
   void end_download() { context_.download = {}; }
-  void set_total_samples(long long samples) { context_.total_samples = samples; }
+  void set_model_step(long long step) { context_.model_step = step; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
@@ -73,14 +73,14 @@ class Node {
   // Prepares gradient() for the optimizer. Returns false if the optimizer must skip this step.
   bool begin_update();
   // Runs the method's inner optimizer, without clipping. A training script runs its own optimizer instead.
-  // `earlier_steps` is the number of the optimizer's steps so far, if that differs from the node's.
-  void step_optimizer(std::optional<long> earlier_steps = {});
-  // With time-based steps, adds work that the parameters already contain. The next round sends it.
-  void add_work(const Work& work) { context_.add_work(work); }
-  [[nodiscard]] double batch_size() const { return context_.batch_size; }
-  // Sets the samples that a step in lockstep adds to total_samples().
-  void set_job_batch_size(double samples) { context_.pacer->set_job_batch_size(samples); }
-  [[nodiscard]] long long total_samples() const { return context_.total_samples; }
+  void step_optimizer();
+  // Sets the weight of the following steps in averages.
+  void set_batch_size(double samples) { context_.batch_size = samples; }
+  // Makes the next step end with a blocking average, if the method averages whole models.
+  void request_average() { context_.schedule.request_average(); }
+  // Returns the steps for which the next round may stay in flight.
+  [[nodiscard]] long delay() { return context_.schedule.delay(); }
+  [[nodiscard]] long long model_step() const { return context_.model_step; }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
   // Returns whether the node needs the result of this step's update.
@@ -95,9 +95,6 @@ class Node {
   void finish();
 
   void begin_phase() { ++context_.phase; }
-  [[nodiscard]] bool begin_must_wait() const {
-    return context_.pacer->trains_during_waits() && delayed_.must_wait();
-  }
   [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
     return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_.must_wait();
@@ -153,7 +150,7 @@ class Node {
   // Returns the buffers that the members average to resynchronize.
   [[nodiscard]] std::vector<Buffer> resync_buffers();
   // Stores the averaged buffers. `rounds` is the largest global_rounds() of any member.
-  void finish_resync(long rounds, bool has_missed_samples = false);
+  void finish_resync(long rounds, bool has_missed_steps = false);
   void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
  private:

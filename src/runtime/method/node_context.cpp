@@ -17,7 +17,7 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       buffers(allocate_buffers(method, config, layout, engine)),
       parameters(layout, storage, buffers),
       schedule(method, horizon),
-      total_samples(settings.total_samples) {}
+      model_step(settings.model_step) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {
   constexpr std::uint64_t shared = ~std::uint64_t{0};
@@ -34,14 +34,6 @@ StepKeys NodeContext::keys(Channel channel, long step) const {
 double NodeContext::clamped_lr(long step) const {
   const double rate = step < 0 ? 0 : method.lr(step, horizon);
   return rate > 0 ? std::max(rate, 1e-3 * peak_lr) : 0;
-}
-
-void NodeContext::add_work(const Work& work) {
-  stats.samples += work.samples;
-  stats.optimizer_steps += work.steps;
-  stats.lr_sum += work.lr_sum;
-  stats.overhead_s += work.overhead_s;
-  stats.job_batch_size = static_cast<double>(work.job_batch_size);
 }
 
 void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent, std::optional<double> inner_lr) const {

@@ -3,7 +3,6 @@
 
 #include <optional>
 
-#include "method/pacer.h"
 #include "method/parameters.h"
 #include "method/round.h"
 #include "method/round_schedule.h"
@@ -16,8 +15,6 @@ struct PeriodStats {
   double loss_sum = 0, loss_count = 0;
   double computed_s = 0, timed_steps = 0, waited_s = 0;
   double lr_sum = 0;
-  long optimizer_steps = 0;                   // if steps are time-based
-  double overhead_s = 0, job_batch_size = 0;  // likewise
 };
 
 struct NodeContext {
@@ -26,7 +23,6 @@ struct NodeContext {
   [[nodiscard]] double lr() const { return method.lr(batch.step, horizon); }
   // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
   [[nodiscard]] double clamped_lr(long step) const;
-  void add_work(const Work& work);
   [[nodiscard]] Group all_nodes() const { return {0, 1, engine.size()}; }
   // Returns the random keys of a compressor, which differ for every step, channel and node.
   [[nodiscard]] StepKeys keys(Channel channel, long step) const;
@@ -53,7 +49,7 @@ struct NodeContext {
   Engine& engine;
   ModelStorage* const storage;  // null unless a training script owns the model
   SharedState* const shared_state = storage != nullptr ? storage->shared_state() : nullptr;
-  const double batch_size;
+  double batch_size;  // a step's weight in averages
   const BufferConfig config;
   const std::vector<Fragment> fragments;
   NodeBuffers buffers;
@@ -74,12 +70,11 @@ struct NodeContext {
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
-  long long total_samples;    // of all nodes in the applied rounds or, in lockstep, steps of sites
+  long long model_step;       // the job's steps that the model of its sites contains
   long back_offs = 0;         // of UpdateScale, since this node started
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far
   double wait_term = 0;       // minimum_term() of the last synchronous step's wait fraction, until it is sent
-  const std::unique_ptr<Pacer> pacer = make_pacer(*this);
 };
 
 }  // namespace tacit

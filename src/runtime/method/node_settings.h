@@ -20,15 +20,6 @@ struct Batch {
   double computed_s = 0;
 };
 
-// What a site has done since its last report, if steps are time-based.
-struct Work {
-  long steps = 0;  // of its optimizer
-  long long samples = 0;
-  double lr_sum = 0;             // over these steps
-  double overhead_s = 0;         // for which it has paused training to exchange its model
-  long long job_batch_size = 0;  // if every site computes a part of each step
-};
-
 enum class Role : unsigned char {
   parameters,
   gradient,
@@ -108,7 +99,7 @@ struct NodeSettings {
   Horizon horizon;
   ModelStorage* storage = nullptr;  // set if a training script owns the model
   long batch_size = 1;              // may differ between nodes
-  long long total_samples = 0;      // that the initial model has been trained on; see NodeContext
+  long long model_step = 0;         // of the initial model; see NodeContext
 };
 
 }  // namespace tacit

@@ -119,7 +119,9 @@ void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
   if (lookahead_) lookahead_->serialize_local(archive);
-  context_.pacer->serialize(archive);
+  if (!method().has_replayable_rounds()) return;  // otherwise unsent steps outlast a membership change
+  archive.scalar("samples", context_.stats.samples);
+  archive.scalar("lr_sum", context_.stats.lr_sum);
 }
 
 std::uint32_t Node::shared_checksum() {
@@ -162,16 +164,16 @@ std::vector<Buffer> Node::resync_buffers() {
 
 // The residuals and work of a node that missed a round may already have been applied, or refer to an older
 // model.
-void Node::finish_resync(long rounds, bool has_missed_samples) {
+void Node::finish_resync(long rounds, bool has_missed_steps) {
   // If only the anchors were compared, the parameters may still contain the update of an aborted round.
   const bool may_differ =
       is_in_storage() && context_.buffers.anchor.size > 0 && resync_model_.buffer.size == 0;
   averages_before_ = may_differ && delayed_model().size == 0 ? context_.average_count : -1;
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
-  if (context_.global_rounds != rounds || has_missed_samples) {
+  if (context_.global_rounds != rounds || has_missed_steps) {
     context_.clear_residuals();
-    context_.pacer->drop_work();
+    context_.stats = {};
   }
   context_.global_rounds = rounds + 1;
 }

@@ -70,15 +70,15 @@ Bytes LoggedRound::serialize(std::size_t end) const {
 
 tacit_pass LoggedRound::pass() const {
   tacit_pass pass{};
-  pass.kind = TACIT_PASS_REPLACE;
+  pass.kind = TACIT_PASS_REPLAY;
   pass.mean = terms.data();
   pass.mean_count = terms.size();
-  pass.total_samples = result.samples;
+  pass.model_step = result.step;
   return pass;
 }
 
-RoundLog::RoundLog(std::size_t elements, long long samples)
-    : elements_(elements), version_{unique_version_id(), samples} {}
+RoundLog::RoundLog(std::size_t elements, long long step)
+    : elements_(elements), version_{unique_version_id(), step} {}
 
 // Rounds of more bytes than the model are not worth sending.
 std::size_t RoundLog::max_bytes() const {
@@ -86,8 +86,8 @@ std::size_t RoundLog::max_bytes() const {
 }
 
 void RoundLog::record(const tacit_pass& pass) {
-  if (pass.kind == TACIT_PASS_COMMIT) return adopt({unique_version_id(), pass.total_samples});
-  const LoggedRound round{{version_.id, pass.total_samples}, {pass.mean, pass.mean + pass.mean_count}};
+  if (pass.kind == TACIT_PASS_COMMIT) return adopt({unique_version_id(), pass.model_step});
+  const LoggedRound round{{version_.id, pass.model_step}, {pass.mean, pass.mean + pass.mean_count}};
   round.terms.empty() ? adopt(round.result) : append(round.serialize(elements_));
 }
 
@@ -120,9 +120,9 @@ std::optional<std::vector<RoundLog::Entry>> RoundLog::since(std::uint64_t id) co
 ModelVersion RoundLog::closest_to(ModelVersion version) const {
   if (since(version.id)) return version;
   const auto next = std::ranges::find_if(entries_, [&](const Entry& entry) {
-    return entry.before.samples == version.samples && entry.after.samples > version.samples;
+    return entry.before.step == version.step && entry.after.step > version.step;
   });
-  return next == entries_.end() || version.samples == 0 ? version_ : next->before;
+  return next == entries_.end() || version.step == 0 ? version_ : next->before;
 }
 
 }  // namespace tacit

@@ -11,7 +11,7 @@ namespace tacit {
 // Identifies a state of a job's shared model. Models with the same id are bitwise identical.
 struct ModelVersion {
   std::uint64_t id = 0;  // of 53 bits, so that it can be all-reduced
-  long long samples = 0;
+  long long step = 0;    // the job's steps that it contains
 };
 
 // The change that a lookahead round has made to the shared model. The terms point into the round's bytes.
@@ -35,7 +35,7 @@ class RoundLog {
     std::shared_ptr<const Bytes> bytes;
   };
 
-  RoundLog(std::size_t elements, long long samples);
+  RoundLog(std::size_t elements, long long step);
 
   [[nodiscard]] std::size_t elements() const { return elements_; }
   [[nodiscard]] ModelVersion version() const { return version_; }
@@ -48,7 +48,7 @@ class RoundLog {
   // Returns the rounds after a version, or nothing if the log does not contain it.
   [[nodiscard]] std::optional<std::vector<Entry>> since(std::uint64_t id) const;
   // Returns the logged version that a model most likely has, or else the current one. The id of a checkpoint
-  // is unknown, so that is found by its samples.
+  // is unknown, so that is found by its step.
   [[nodiscard]] ModelVersion closest_to(ModelVersion version) const;
 
  private:

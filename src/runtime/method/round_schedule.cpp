@@ -51,7 +51,7 @@ RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
 void RoundSchedule::begin(long step) {
   start_step_ = step;
   state_ = method_.schedule->start(
-      {horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step, horizon_.is_time_based});
+      {horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step, horizon_.has_sites});
   period_ = period();
 }
 
@@ -64,11 +64,17 @@ SyncAction RoundSchedule::due(long step) {
   return SyncAction::parameters;
 }
 
+long RoundSchedule::delay() const {
+  const long minimum = method_.recipe.delay;
+  return minimum > 0 && schedule_sets_delay() ? state_->in_flight_steps(minimum) : minimum;
+}
+
 StepRounds RoundSchedule::at(long step) {
-  // A longer delay would hold up gossip or, with streaming, discard more local progress.
-  const bool schedule_sets_delay = !method_.gossips() && !is_streaming(method_.recipe);
   StepRounds rounds;
   rounds.due = due(step);
+  if (wants_average_ && (rounds.due == SyncAction::none || rounds.due == SyncAction::parameters))
+    rounds.due = SyncAction::blocking;
+  wants_average_ = false;
   if (rounds.due == SyncAction::gradients) {
     anchor_is_stale_ = method_.schedule->adapts_to_link;
   } else if (anchor_is_stale_) {
@@ -79,7 +85,7 @@ StepRounds RoundSchedule::at(long step) {
   rounds.applies_delayed = delay_timing_.open && (delay_timing_.due_step <= step || blocks);
   if (rounds.applies_delayed) {
     delay_timing_.open = false;
-    last_delay_ = schedule_sets_delay ? step - delay_timing_.sent_step : 0;
+    last_delay_ = schedule_sets_delay() ? step - delay_timing_.sent_step : 0;
   }
   if (rounds.due == SyncAction::parameters || blocks) delay_timing_.average_pending = true;
   const bool gossips =
@@ -92,8 +98,7 @@ StepRounds RoundSchedule::at(long step) {
   if (rounds.is_delayed) {
     delay_timing_.open = true;
     delay_timing_.sent_step = step;
-    delay_timing_.due_step =
-        step + (schedule_sets_delay ? state_->in_flight_steps(method_.recipe.delay) : method_.recipe.delay);
+    delay_timing_.due_step = step + delay();
   }
   return rounds;
 }

@@ -74,6 +74,12 @@ class RoundSchedule {
 
   // Returns the rounds of a step. Must be called once per step, in order.
   StepRounds at(long step);
+  // Makes the next step end with a blocking average, if the method averages whole models.
+  void request_average() {
+    wants_average_ = method_.schedule->averages_parameters && method_.recipe.fragments == 1;
+  }
+  // Returns the steps for which the next round stays in flight, unless it blocks.
+  [[nodiscard]] long delay() const;
   // Returns the rounds that remain at the end of a run.
   StepRounds end();
   // DelayedRound serializes the timing together with the round.
@@ -103,6 +109,10 @@ class RoundSchedule {
 
  private:
   [[nodiscard]] SyncAction due(long step);
+  // A longer delay would hold up gossip or, with streaming, discard more local progress.
+  [[nodiscard]] bool schedule_sets_delay() const {
+    return !method_.gossips() && !is_streaming(method_.recipe);
+  }
 
   const Method& method_;
   const Horizon horizon_;
@@ -117,6 +127,7 @@ class RoundSchedule {
   MessagePlan message_;                   // after the last step
   MessagePlan sent_;                      // of the last step
   bool anchor_is_stale_ = false;
+  bool wants_average_ = false;
   PeriodStep change_;
 };
 

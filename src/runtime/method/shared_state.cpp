@@ -29,6 +29,8 @@ void put_parameters(ModelStorage& storage, Buffer values) {
 void LookaheadState::install(Buffer values, ModelVersion version) {
   put_parameters(storage_, values);
   tacit_pass pass = LoggedRound{version, {}}.pass();
+  if (has_replayed_ || values.size > 0) pass.kind = TACIT_PASS_RESET;
+  has_replayed_ = false;
   storage_.run_pass(pass);
   log.adopt(version);
 }
@@ -40,6 +42,7 @@ ModelVersion LookaheadState::replay(ByteView& rounds, Buffer copy) {
   } else {
     tacit_pass pass = round.pass();
     storage_.run_pass(pass);
+    has_replayed_ = true;
   }
   return round.result;
 }
@@ -50,8 +53,8 @@ Bytes LookaheadState::shorten(const Bytes& round, std::size_t end) const {
 }
 
 AveragedState::AveragedState(ModelStorage& storage, const Method& method, const Layout& layout,
-                             long long samples)
-    : SharedState(layout.size() * static_cast<std::size_t>(1 + method.outer->num_buffers), samples),
+                             long long step)
+    : SharedState(layout.size() * static_cast<std::size_t>(1 + method.outer->num_buffers), step),
       storage_(storage),
       method_(method),
       layout_(layout) {
@@ -72,12 +75,11 @@ void AveragedState::install(Buffer values, ModelVersion version) {
   put_parameters(storage_, values.slice(0, layout_.size()));
 }
 
-void AveragedState::record(const EncodedMean& encoded, Buffer mean, double inner_lr,
-                           long long total_samples) {
+void AveragedState::record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long model_step) {
   const auto count = static_cast<std::uint32_t>(encoded.messages.size());
   Bytes round;
   append_message(round, count == 0 ? std::as_bytes(mean.span()) : ByteView(),
-                 AverageHeader{{0, total_samples}, inner_lr, encoded.divisor, count});
+                 AverageHeader{{0, model_step}, inner_lr, encoded.divisor, count});
   for (const auto& [weight, bytes] : encoded.messages)
     append_message(round, bytes, AverageMessageHeader{bytes.size(), weight});
   log.append(std::move(round));

@@ -10,7 +10,7 @@ namespace tacit {
 // It outlives membership changes.
 class SharedState {
  public:
-  SharedState(std::size_t elements, long long samples) : log(elements, samples) {}
+  SharedState(std::size_t elements, long long step) : log(elements, step) {}
   virtual ~SharedState() = default;
 
   virtual void read(std::size_t first, Buffer to) = 0;
@@ -30,8 +30,8 @@ class SharedState {
 // The shared model of lookahead rounds. The storage holds it, and must record its passes in the log.
 class LookaheadState final : public SharedState {
  public:
-  LookaheadState(ModelStorage& storage, std::size_t elements, long long samples)
-      : SharedState(elements, samples), storage_(storage) {}
+  LookaheadState(ModelStorage& storage, std::size_t elements, long long step)
+      : SharedState(elements, step), storage_(storage) {}
 
   void read(std::size_t first, Buffer to) override { storage_.fetch(Role::parameters, first, to); }
   void install(Buffer values, ModelVersion version) override;
@@ -41,13 +41,14 @@ class LookaheadState final : public SharedState {
 
  private:
   ModelStorage& storage_;
+  bool has_replayed_ = false;  // rounds that the trained model lacks until install()
 };
 
 // The anchor and the outer optimizer's state of periodic averaging. The anchor starts as the storage's
 // parameters, which install() and replay() reset to it. The arguments must outlive this object.
 class AveragedState final : public SharedState {
  public:
-  AveragedState(ModelStorage& storage, const Method& method, const Layout& layout, long long samples);
+  AveragedState(ModelStorage& storage, const Method& method, const Layout& layout, long long step);
 
   void read(std::size_t first, Buffer to) override { ops::copy(values_.buffer.slice(first, to.size), to); }
   void install(Buffer values, ModelVersion version) override;
@@ -56,7 +57,7 @@ class AveragedState final : public SharedState {
   // Makes a node work on this state.
   void bind(NodeBuffers& buffers) const { bind(values_.buffer, buffers); }
   // Logs a round that the node is about to apply: its messages if there are any, and otherwise its mean.
-  void record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long total_samples);
+  void record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long model_step);
 
  private:
   void bind(Buffer values, NodeBuffers& buffers) const;

@@ -172,7 +172,7 @@ double SparseAllReduce::confirmed_s() const {
   return is_timed ? request.confirmed_s() - posted_s_ : confirmed_s_;
 }
 
-bool SparseAllReduce::receive(const std::function<double()>& mean_factor, float slice_decay) {
+bool SparseAllReduce::receive(float slice_decay) {
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
     received_s_ = request_.received_s() - posted_s_;
@@ -184,7 +184,7 @@ bool SparseAllReduce::receive(const std::function<double()>& mean_factor, float 
                    {{},
                     is_second_pass_ || sent_.ends.empty() ? own : own.subspan(sent_.ends.back()),
                     outbox_.scalars[outbox_.slot]});
-  if (!is_second_pass_) read_updates(mean_factor);
+  if (!is_second_pass_) read_updates();
   if (sent_.slicing == Slicing::none) return true;
   if (!is_second_pass_) accumulate_slice(slice_decay);
   if (is_second_pass_ || sent_.slicing == Slicing::pipelined) {
@@ -200,14 +200,13 @@ bool SparseAllReduce::receive(const std::function<double()>& mean_factor, float 
   return false;
 }
 
-void SparseAllReduce::read_updates(const std::function<double()>& mean_factor) {
+void SparseAllReduce::read_updates() {
   double total_weight = 0;
   std::ranges::fill(scalars_, 0.0);
   for (const Message& message : messages_) {
     for (std::size_t k = 0; k < scalars_.size(); ++k) scalars_[k] += message.scalars[k];
     total_weight += message.scalars[scalars_.size()];
   }
-  total_weight /= mean_factor();
   rows_.receive(messages_);
   summands_.clear();
   for (const Message& message : messages_) {

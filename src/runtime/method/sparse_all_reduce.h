@@ -41,9 +41,8 @@ class SparseAllReduce {
   // Charges a simulated clock for decoding this node's message once.
   void charge_own_message() const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
-  // Once the scalars have been summed, `mean_factor` is called for the multiple of the mean to apply.
   // `slice_decay` multiplies the residual of this rank's slice.
-  bool receive(const std::function<double()>& mean_factor, float slice_decay);
+  bool receive(float slice_decay);
   // Return the times of the first pass, counted from sending. See the functions of Request.
   [[nodiscard]] double received_s() const { return received_s_; }
   // This includes a confirmation that has arrived since receive(), if the engine can time it.
@@ -92,7 +91,7 @@ class SparseAllReduce {
   void begin_slices(Bytes& out);
   void encode_mean(std::span<std::byte> out);
   void post(long tag, const Message& message, std::span<const std::size_t> ends);
-  void read_updates(const std::function<double()>& mean_factor);
+  void read_updates();
   void accumulate_slice(float decay);
   void read_means();
   void add_summand(ByteView bytes, Chunk range, float weight);

@@ -47,6 +47,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   is_ready_.clear();
 
   script_averages_ = 0;
+  if (method_.connects_sites() && !report_) describe_batch(StepReport().batch);
   if (script_step_++ >= step_) {
     try_on_engine([this] { submit_batch(); });
     run_until_script();
@@ -80,37 +81,96 @@ bool ExternalLoop::end_step() {
   return std::exchange(state_was_reset_, false);
 }
 
-void ExternalLoop::report_work(const Work& work, double step_s) {
+void ExternalLoop::expect_site_between_steps() const {
   if (failure_) std::rethrow_exception(failure_);
-  if (!method_.is_time_based() || stage_ == Stage::ended)
-    fail<ErrorKind::call_order>("work can be reported only by a running site that is not in lockstep");
-  if (work.steps < 0 || work.samples < work.steps || !(work.overhead_s >= 0) || !(step_s > 0))
-    fail<ErrorKind::invalid_argument>("work needs a positive step time, and at least one sample per step");
-  step_s_ = step_s;
-  synchronizer_->node().add_work(work);
+  if (!method_.connects_sites() || stage_ != Stage::between_steps)
+    fail<ErrorKind::call_order>("only a running site can make this call, and only between steps");
+}
+
+void ExternalLoop::describe_batch(const tacit_batch& batch) {
+  expect_site_between_steps();
+  if (report_) fail<ErrorKind::call_order>("a site describes its batch once, before its first step");
+  validate_batch(batch);
+  report_ = {.batch = batch};
+  was_replaced_ = false;
+  run_until_script();
+}
+
+tacit_record ExternalLoop::record() const {
+  tacit_record result{};
+  result.step = step_;
+  result.model_step = model_step_;
+  result.ended_by = -1;
+  if (!synchronizer_ || !method_.connects_sites()) return result;
+  const StepRecord& record = synchronizer_->record();
+  for (int rank = 0; rank < engine_->size(); ++rank) {
+    const int parts = record.partition.parts[static_cast<std::size_t>(rank)];
+    if (rank == engine_->rank()) {
+      result.first_part = result.total_parts;
+      result.own_parts = parts;
+      result.index = result.training_sites;
+    }
+    result.total_parts += parts;
+    if (parts > 0) ++result.training_sites;
+  }
+  result.splits = record.partition.splits ? 1 : 0;
+  result.has_unequal_ranks = record.has_unequal_ranks ? 1 : 0;
+  result.coordinator = backend_.coordinator_rank();
+  result.ended_by = record.find(SiteState::ending_job).value_or(-1);
+  result.batch = record.batch;
+  return result;
+}
+
+bool ExternalLoop::wait(double seconds) {
+  expect_site_between_steps();
+  bool has_changed = false;
+  try_on_engine([&] {
+    try {
+      backend_.await_membership_change(seconds);
+    } catch (const MembershipChanged&) {
+      has_changed = true;
+    }
+  });
+  return has_changed;
 }
 
 void ExternalLoop::poll() {
-  if (failure_) std::rethrow_exception(failure_);
-  if (!method_.connects_sites() || stage_ > Stage::updating)
-    fail<ErrorKind::call_order>("only a running site can poll, and not during a round");
-  serve_joining_sites();
-  if (stage_ == Stage::updating) return;
-  was_restored_ = was_replaced_ = false;
-  const auto check_membership = [this] {
-    collectives_.keep_alive();
-    engine_->begin_compute();
-  };
-  if (!try_on_engine(check_membership)) run_until_script();
+  expect_site_between_steps();
+  was_restored_ = false;
+  was_replaced_ = false;
+  if (!try_on_engine([this] { backend_.await_membership_change(0); })) run_until_script();
 }
 
-const Summary& ExternalLoop::end() {
+// Gives a site that has almost joined the chance to receive the final model.
+void ExternalLoop::finish_uploads() {
+  constexpr double patience_s = 30;
+  constexpr double poll_s = 0.02;
+  const double until_s = monotonic_seconds() + patience_s;
+  const auto admit = [this] {
+    backend_.defer_joins(false);
+    serve_joining_sites();
+    if (!uploads_.empty()) backend_.await_membership_change(poll_s);
+  };
+  do {
+    if (!try_on_engine(admit)) run_until_script();
+  } while (std::ranges::any_of(uploads_, &ModelUpload::is_almost_done) && monotonic_seconds() < until_s);
+}
+
+const Summary& ExternalLoop::end(SiteState state) {
   if (stage_ == Stage::updating || stage_ == Stage::round_started)
     fail<ErrorKind::call_order>("a step has begun; end it first");
+  if (stage_ != Stage::ended && method_.connects_sites()) {
+    final_step_ = step_;
+    report_ = {.state = state, .batch = report_.value_or(StepReport()).batch};
+    if (state != SiteState::leaving) finish_uploads();
+  }
   out_of_data_ = true;
   if (stage_ != Stage::ended) {
     collectives_.end();
-    try_on_engine([this] { synchronizer_->submit_batch({.out_of_data = true, .step_s = step_s_}); });
+    try_on_engine([this] {
+      if (poll_synchronizer() == Synchronizer::Need::batch)
+        synchronizer_->submit_batch({.out_of_data = true, .step_s = step_s_});
+    });
     run_until_script();
   }
   if (failure_) std::rethrow_exception(failure_);
@@ -118,6 +178,7 @@ const Summary& ExternalLoop::end() {
 }
 
 bool ExternalLoop::request_leave() {
+  if (method_.connects_sites()) end(SiteState::leaving);
   stop_.raise();
   return stage_ == Stage::ended;
 }
@@ -129,6 +190,7 @@ bool ExternalLoop::try_on_engine(const std::function<void()>& action) {
   backend_.set_poll_callback([this] {
     poll_interrupt();
     serve_joining_sites();
+    if (download_ && config_) download_->apply_rounds();  // it awaits admission
   });
   collectives_.set_blocked(true);
   const ScopeExit unblock([this] {
@@ -174,6 +236,9 @@ void ExternalLoop::run_synchronizer() {
   for (;;) {
     synchronizer_->begin_phase();
     switch (poll_synchronizer()) {
+      case Synchronizer::Need::report:
+        if (!submit_report()) return;
+        break;
       case Synchronizer::Need::batch:
         prepare_batch();
         if (divergence_)
@@ -199,6 +264,19 @@ void ExternalLoop::run_synchronizer() {
   }
 }
 
+// Returns false if the script has yet to describe its batch.
+bool ExternalLoop::submit_report() {
+  backend_.set_has_model(true);
+  const bool trains = !report_ || report_->state == SiteState::training;
+  while (trains && engine_->size() < settings_.min_sites) backend_.await_membership_change(1);
+  if (report_) {
+    synchronizer_->submit_report(*report_);
+  } else {
+    prepare_batch();
+  }
+  return report_.has_value();
+}
+
 Synchronizer::Need ExternalLoop::poll_synchronizer() {
   try {
     return synchronizer_->poll();
@@ -214,10 +292,10 @@ void ExternalLoop::prepare_batch() {
   if (step_ != synchronizer_->step() && !state_loaded_) averages_ = 0;
   step_ = synchronizer_->step();
   if (!agrees_on_averages_) agree_on_averages();
-  // The steps of a site are not those of its script, so it has nothing to catch up with.
+  // A site's script follows the step of its record.
   if (state_loaded_ || method_.connects_sites()) script_step_ = step_;
   state_loaded_ = false;
-  total_samples_ = synchronizer_->node().total_samples();
+  model_step_ = synchronizer_->node().model_step();
   if (synchronizer_->take_model_replacement()) was_replaced_ = true;
   const bool is_first = script_step_ < 0;
   if (is_first) {
@@ -339,6 +417,8 @@ void ExternalLoop::connect(Engine& engine) {
   collectives_.begin_generation();
   member_ = backend_.members()[static_cast<std::size_t>(backend_.first_rank())];
   engine_ = &engine;
+  member_names_.clear();
+  for (const int member : backend_.members()) member_names_.push_back(backend_.member_name(member));
   needs_repair_ = false;
   agrees_on_averages_ = backend_.generation() == 1 || method_.connects_sites();
   own_model_.reset();
@@ -346,12 +426,6 @@ void ExternalLoop::connect(Engine& engine) {
   replica_.emplace(storage_, engine, settings_.layout.size(), settings_.statistics.size());
   if (method_.exchanges_models() && settings_.guard)
     guard_.emplace(engine, member_names(), summary_.info.warnings);
-}
-
-std::vector<std::string> ExternalLoop::member_names() const {
-  std::vector<std::string> names;
-  for (const int member : backend_.members()) names.push_back(backend_.member_name(member));
-  return names;
 }
 
 void ExternalLoop::start_divergence_check() {

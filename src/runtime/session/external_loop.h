@@ -32,8 +32,9 @@ struct LoopSettings {
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   int threads = 1;                               // for passes over the parameters
-  long long total_samples = 0;                   // that a site's model has been trained on
-  std::optional<long> resumed_step = {};         // up to which the log in `options.output_dir` is kept
+  long long model_step = 0;                      // the job's steps that a site's model contains
+  int min_sites = 1;                             // a site waits while its job has fewer
+  std::optional<long> resumed_step = {};         // a site's first step, or that up to which the log is kept
   std::function<void(const ModelDownload::Progress&)> on_download = {};  // called before `interrupted`
 };
 
@@ -74,24 +75,17 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void end_step_async();
   // Completes the round and logs. Returns true if the optimizer state has been reset.
   bool end_step();
-  // On a site, reports work that has been added to the parameters, and how long the following steps will
-  // take.
-  void report_work(const Work& work, double step_s);
-  // On a site, serves joining sites. Between steps, it also handles any membership change.
+  // Replaces the measured time of the following steps.
+  void set_step_time(double seconds) { step_s_ = seconds; }
+
+  // The following functions are for sites, between steps; see tacit.h.
+  void describe_batch(const tacit_batch& batch);
+  [[nodiscard]] tacit_record record() const;
+  [[nodiscard]] const std::vector<std::string>& member_names() const { return member_names_; }
+  [[nodiscard]] bool wait(double seconds);
   void poll();
-  [[nodiscard]] bool is_uploading() const {
-    return std::ranges::any_of(uploads_, &ModelUpload::is_almost_done);
-  }
   [[nodiscard]] bool has_new_shared_model() const {
     return stage_ == Stage::between_steps && synchronizer_ && synchronizer_->node().has_new_shared_model();
-  }
-  // Returns whether the current step has a round. A site must then add its work before `end_step`.
-  [[nodiscard]] bool has_round() const {
-    return stage_ == Stage::updating && synchronizer_->node().reads_update();
-  }
-  // Returns the samples of all sites that the shared model has been trained on.
-  [[nodiscard]] long long total_samples() const {
-    return synchronizer_ ? synchronizer_->node().total_samples() : total_samples_;
   }
   // On a site, copies the shared model. Between steps; does not communicate.
   void copy_shared_model(Buffer to);
@@ -117,12 +111,12 @@ class ExternalLoop final : private ModelStorage, private Sink {
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
   // Throws Error if their shared models differ.
-  const Summary& end();
+  const Summary& end(SiteState state = SiteState::out_of_data);
   // Waits until all ranks exit after the same step without having called `end`. Throws Error, and fails
   // the run, if a rank keeps training or if no rank completes a step for `timeout_s`.
   void exit_barrier(double timeout_s);
   // Asks to leave a run that may continue without this rank. Returns true once the other ranks have received
-  // its updates; until then the script must keep making steps.
+  // its updates; until then the script must keep making steps, unless it is a site.
   bool request_leave();
   // Returns the latest log record and all warnings. Ranks other than 0 get only their initial step.
   [[nodiscard]] const Summary& summary() const { return summary_; }
@@ -139,7 +133,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   void run_synchronizer();
   [[nodiscard]] Synchronizer::Need poll_synchronizer();
   void connect(Engine& engine);
-  [[nodiscard]] std::vector<std::string> member_names() const;
+  void expect_site_between_steps() const;
+  void finish_uploads();
+  [[nodiscard]] bool submit_report();
   void start_divergence_check();
   void prepare_batch();
   void agree_on_averages();
@@ -166,7 +162,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   Buffer view(std::size_t first, std::size_t count) override;
   bool is_direct() const override { return storage_.is_direct(); }
   bool runs_passes() const override {
-    return method_.is_time_based() && method_.looks_ahead && storage_.runs_passes();
+    return method_.connects_sites() && method_.looks_ahead && storage_.runs_passes();
   }
   void run_pass(tacit_pass& pass) override;
   SharedState* shared_state() override { return shared_.get(); }
@@ -224,6 +220,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   // Rebuilt in each generation.
   bool has_engine_ = false;  // from the attempt to open it until it is closed or abandoned
   Engine* engine_ = nullptr;
+  std::vector<std::string> member_names_;
   std::unique_ptr<Synchronizer> synchronizer_;
   std::optional<Replica> replica_;
   std::optional<Replica::Snapshot> own_model_;     // while the script holds the average
@@ -238,6 +235,7 @@ class ExternalLoop final : private ModelStorage, private Sink {
   int member_;                      // this rank's member id
   long step_ = 0;                   // steps that the run has completed
   long script_step_ = -1;           // steps that the script has begun; -1 before the start
+  long final_step_ = 0;             // at which the script has called `end`
   long batches_ = 0;                // batches submitted in this session
   long batch_requests_ = 0;         // batches that the synchronizer has asked for in the first generation
   std::uint64_t batch_hash_ = 0;    // hash of the first batches
@@ -251,8 +249,9 @@ class ExternalLoop final : private ModelStorage, private Sink {
   bool saves_own_model_ = false;  // `own_model_` replaces the script's while the state is saved
   bool warned_of_no_updates_ = false;
   double final_weight_ = 0;
-  double step_s_ = 0;                                  // see `report_work`
-  long long total_samples_ = settings_.total_samples;  // while there is no synchronizer
+  double step_s_ = 0;                            // see `set_step_time`
+  std::optional<StepReport> report_;             // of a site, once it has described its batch
+  long long model_step_ = settings_.model_step;  // while there is no synchronizer
 
   // The current step.
   LoopBatch batch_;

@@ -39,7 +39,7 @@ void resolve_length(RunOptions& options, const RunConfig& run) {
   if (options.output_dir.empty() && options.log_every == 0) options.log_every = RunOptions::never;
   const bool needs_length =
       run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()});
-  // Sites with different batch sizes have different lengths, so they must agree only if that matters.
+  // Sites may stop after different numbers of steps, so they must agree on it only if that matters.
   if (options.steps > 0 && (needs_length || !run.method.connects_sites())) return;
   if (needs_length)
     fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
@@ -120,18 +120,19 @@ void ExternalLoop::start_run() {
   }
   ModelStorage& storage = *this;
   if (runs_passes()) {
-    shared_ = std::make_unique<LookaheadState>(storage, settings_.layout.size(), total_samples_);
-  } else if (method_.is_time_based() && !method_.looks_ahead && method_.recipe.outer_every == 1) {
-    shared_ = std::make_unique<AveragedState>(storage, method_, settings_.layout, total_samples_);
+    shared_ = std::make_unique<LookaheadState>(storage, settings_.layout.size(), model_step_);
+  } else if (method_.has_replayable_rounds() && !method_.looks_ahead) {
+    shared_ = std::make_unique<AveragedState>(storage, method_, settings_.layout, model_step_);
   }
-  if (backend_.is_joining() && method_.connects_sites()) backend_.set_has_model(total_samples_ > 0);
+  if (backend_.is_joining() && method_.connects_sites()) backend_.set_has_model(model_step_ > 0);
   if (backend_.is_joining() && shared_) download_model();
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
                         settings_.steps_per_epoch,
                         false,
-                        settings_.total_samples};
+                        settings_.model_step,
+                        method_.connects_sites() ? settings_.resumed_step.value_or(0) : 0};
   RunConfig& config = config_.emplace(method_, backend_, model);
   config.info.name = settings_.method;
   config.info.task = "program";
@@ -174,7 +175,7 @@ void ExternalLoop::finish_run() {
   std::list<ModelUpload> uploads = std::exchange(uploads_, {});
   backend_.close_engine();
   has_engine_ = false;
-  total_samples_ = synchronizer_->node().total_samples();
+  model_step_ = synchronizer_->node().model_step();
   synchronizer_ = nullptr;
   stage_ = Stage::ended;
   const Summary summary = run_->finish();
@@ -189,9 +190,10 @@ void ExternalLoop::finish_run() {
           "the replicas have applied the same gradients, but their weights differed at the end and have been "
           "merged. Unless their optimizers round stochastically or have different states, test the machines");
     }
-    if (method_.pacing != Pacing::lockstep) return;
-    for (const auto& [samples] : replica_->all_gather(std::array{static_cast<double>(total_samples_)}))
-      total_samples_ = std::max(total_samples_, std::llround(samples));  // a site stops counting when it ends
+    if (!method_.connects_sites()) return;
+    // The empty steps since the last site has ended do not count.
+    step_ =
+        std::lround(std::ranges::max(replica_->all_gather(std::array{static_cast<double>(final_step_)}))[0]);
   });
   for (ModelUpload& upload : uploads) upload.report_end_of_job();
 }

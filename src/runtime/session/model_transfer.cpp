@@ -28,9 +28,9 @@ enum class TransferKind : std::uint64_t {
 
 struct TransferRequest {
   std::uint64_t settings_hash;
-  long long own_samples;  // of the receiver's shared model
-  ModelVersion version;   // of its download
-  std::uint64_t end;      // of the elements that the receiver may have
+  long long own_step;    // of the receiver's shared model
+  ModelVersion version;  // of its download
+  std::uint64_t end;     // of the elements that the receiver may have
 };
 
 constexpr double round_share = 0.25;  // of a transfer's bandwidth, at most
@@ -129,7 +129,7 @@ void ModelUpload::handle(ByteView message) {
   const TransferChunks chunks(site_.state->log);
   if (kind == TransferKind::request) {
     const auto request = take_value<TransferRequest>(message);
-    const bool is_ahead = request.own_samples > site_.state->log.version().samples;
+    const bool is_ahead = request.own_step > site_.state->log.version().step;
     if (request.settings_hash != site_.settings_hash || is_ahead)
       return send(transfer_message(TransferKind::refusal, {}));
     queued_ = site_.state->log.closest_to(request.version).id;
@@ -293,7 +293,7 @@ void ModelDownload::request() {
   has_compared_ = false;
   held_.clear();
   round_.clear();
-  const TransferRequest request{site_.settings_hash, site_.state->log.version().samples, version_,
+  const TransferRequest request{site_.settings_hash, site_.state->log.version().step, version_,
                                 TransferChunks(site_.state->log).end_without(wanted_)};
   connection_->send(transfer_message(TransferKind::request, {}, request));
 }

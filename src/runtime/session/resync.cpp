@@ -70,18 +70,17 @@ bool Resync::next(long step) {
         .previous = state.previous};
     if (method_.connects_sites()) {
       own_.has_model = 1;
-      own_.samples = static_cast<double>(node_.total_samples());
+      own_.model_step = static_cast<double>(node_.model_step());
       own_.joined = state.joined ? 1 : 0;
-      own_.batch_size = node_.batch_size();
       own_.checksum = node_.shared_checksum();
       own_.shared_checksum = comparable_checksum();
       local_.state.is_resyncing = true;
     }
     if (shared_ != nullptr) {
       own_.version_id = static_cast<double>(shared_->log.version().id);
-      // A joining site reports its samples from before the download, which lacks the rest of the job's state.
-      node_.set_total_samples(shared_->log.version().samples);
-      if (!state.joined) own_.samples = static_cast<double>(node_.total_samples());
+      // A joining site reports its step from before the download, which lacks the rest of the job's state.
+      node_.set_model_step(shared_->log.version().step);
+      if (!state.joined) own_.model_step = static_cast<double>(node_.model_step());
     }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
     std::ranges::copy(std::as_bytes(std::span(reports_)),
@@ -108,19 +107,16 @@ void Resync::read_reports() {
   for (const Report& report : reports_)
     interrupted_generation = std::max(interrupted_generation, report.completed_generation);
   newest_ = &*std::ranges::max_element(reports_, {}, precedence);
-  if (newest_->joined != 0 && newest_->samples == 0)
+  if (newest_->joined != 0 && newest_->model_step == 0)
     fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
   if (method_.connects_sites()) check_states();
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
-  double job_batch_size = 0;
   for (const Report& report : reports_) {
-    job_batch_size += report.batch_size;
     const bool is_same = report.checksum == newest_->checksum;
     models_agree = models_agree && (method_.connects_sites() ? is_same : is_up_to_date(report));
     if (is_up_to_date(report) && (leader == nullptr || report.step > leader->step)) leader = &report;
   }
-  node_.set_job_batch_size(job_batch_size);
   if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
   if (local_.on_reported) local_.on_reported(make_record(interrupted_generation, leader->step));
   if (leader == &own_) {
@@ -181,12 +177,12 @@ bool Resync::average(std::size_t index) {
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
   if (!to_average_.empty() || method_.connects_sites())
     node_.finish_resync(std::lround(newest_->global_rounds),
-                        shared_ != nullptr && node_.total_samples() > samples_before_);
+                        shared_ != nullptr && node_.model_step() > model_step_before_);
   if (shared_ != nullptr) {
     shared_->install(own_.checksum != newest_->checksum ? streamed_.buffer : Buffer{},
-                     {static_cast<std::uint64_t>(newest_->version_id), node_.total_samples()});
+                     {static_cast<std::uint64_t>(newest_->version_id), node_.model_step()});
   }
-  if (newest_->joined != 0 && newest_->samples > own_.samples) local_.state.is_replaced = true;
+  if (newest_->joined != 0 && newest_->model_step > own_.model_step) local_.state.is_replaced = true;
   return false;
 }
 

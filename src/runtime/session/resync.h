@@ -74,14 +74,14 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
-    double samples = 0, joined = 0, checksum = 0, batch_size = 0, version_id = 0;  // of sites
+    double model_step = 0, joined = 0, checksum = 0, version_id = 0;  // of sites
     double shared_checksum = 0;  // of what is equal on sites after the same rounds, or NaN
     MemberState::Interruption last, previous;
   };
 
   // Orders the ranks' models by how advanced they are. A joining site may bring a newer one than the job's.
   [[nodiscard]] static auto precedence(const Report& report) {
-    return std::tuple(report.has_model, report.samples, -report.joined, report.global_rounds);
+    return std::tuple(report.has_model, report.model_step, -report.joined, report.global_rounds);
   }
   [[nodiscard]] bool is_up_to_date(const Report& report) const {
     return precedence(report) == precedence(*newest_);
@@ -109,10 +109,10 @@ class Resync {
   const Report* newest_ = nullptr;                       // of the highest precedence
   std::vector<Buffer> to_average_;                       // averaged one at a time
   SharedState* const shared_ = node_.shared_state();
-  const long long samples_before_ =
-      node_.total_samples();  // without rounds that an interrupted Resync replayed
-  DetachedBuffer streamed_;   // a copy of the newest one
-  Bytes missed_rounds_;       // on the newest rank, for all others
+  const long long model_step_before_ =
+      node_.model_step();    // without rounds that an interrupted Resync replayed
+  DetachedBuffer streamed_;  // a copy of the newest one
+  Bytes missed_rounds_;      // on the newest rank, for all others
   std::vector<int> recipients_, senders_;
   std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;

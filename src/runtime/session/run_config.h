@@ -70,7 +70,8 @@ struct ModelInfo {
   long batch_size = 0;       // examples or tokens; 0: unknown
   long steps_per_epoch = 0;  // 0: no epochs
   bool has_accuracy = false;
-  long long total_samples = 0;  // see NodeSettings
+  long long model_step = 0;  // see NodeSettings
+  long first_step = 0;       // of a resumed site
 };
 
 struct RunConfig {
@@ -82,7 +83,7 @@ struct RunConfig {
   // Collective: connects the processes. Throws Error if their configurations differ.
   void rendezvous() const;
   [[nodiscard]] Horizon horizon() const {
-    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.is_time_based()};
+    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.connects_sites()};
   }
 
   const Method& method;

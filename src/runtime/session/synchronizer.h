@@ -9,6 +9,7 @@
 
 #include "session/atomic_file.h"
 #include "session/measurement.h"
+#include "session/record_exchange.h"
 #include "session/resync.h"
 #include "session/state_file.h"
 
@@ -34,6 +35,7 @@ struct BatchResult {
 class Synchronizer final : public NodeState {
  public:
   enum class Need : unsigned char {
+    report,    // on a site, call submit_report()
     batch,     // compute a gradient, and call submit_batch()
     update,    // step the optimizer, and call submit_update()
     messages,  // let any other nodes on this thread run, and call begin_phase()
@@ -54,6 +56,8 @@ class Synchronizer final : public NodeState {
   [[nodiscard]] Need poll();
   // Reports that all other nodes on this thread have run since this one needed messages.
   void begin_phase();
+  // Takes a site's input to the coordinator's decisions.
+  void submit_report(const StepReport& report);
   // Takes the result of a batch and starts the gradient exchange, if the step has one.
   void submit_batch(const BatchResult& result);
   // Takes the parameters after an optimizer step.
@@ -87,6 +91,8 @@ class Synchronizer final : public NodeState {
   [[nodiscard]] Vec model_buffers() { return model_buffers_; }
   // Returns whether this node has left a run that continues without it.
   [[nodiscard]] bool has_left() const { return stop_reason_ == StopReason::left; }
+  // On a site, returns the record that is in effect.
+  [[nodiscard]] const StepRecord& record() const { return records_->record(); }
   // Returns the number of completed steps.
   [[nodiscard]] long step() const { return step_; }
 
@@ -106,6 +112,8 @@ class Synchronizer final : public NodeState {
     measure,
     evaluate,
     log,
+    caller_report,  // paused
+    record,
     resync,  // after a membership change
     done,
   };
@@ -122,11 +130,14 @@ class Synchronizer final : public NodeState {
   void run_phase();
   void dispatch();
   void record_phase_time();
+  void exchange_records();
+  void apply_record();
   void begin_batch();
   void update();
   void end_step();
   [[nodiscard]] bool must_stop(double stop_votes) const;
   bool try_to_leave();
+  void leave();
   [[nodiscard]] Phase final_phase() const;
 
   // Logging (synchronizer_logging.cpp).
@@ -173,7 +184,7 @@ class Synchronizer final : public NodeState {
 
   Phase phase_ = Phase::measure;  // the next one to run
   PhaseStart phase_start_;
-  bool has_posted_ = false;  // a measurement or resync round has started since begin_phase()
+  bool has_posted_ = false;  // a measurement, record or resync round has started since begin_phase()
   long step_ = 0;
   double step_start_s_ = 0;
   double batch_start_s_ = 0, waited_before_batch_s_ = 0;
@@ -181,6 +192,7 @@ class Synchronizer final : public NodeState {
   bool is_ending_ = false;         // the next log record is the last
   StopReason stop_reason_ = StopReason::finished;
   std::optional<Resync> resync_;
+  std::optional<RecordExchange> records_;  // between sites
 
   long log_records_ = 0;
   long logged_step_ = -1;

@@ -12,7 +12,7 @@ void Synchronizer::initialize() {
     task_->initialize(*this);
   } else {
     node_.fetch_model();  // the script's model has been broadcast already
-    node_.begin();
+    begin(run_.model.first_step);
   }
   if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
 }

@@ -55,26 +55,26 @@ std::string diagnose_failed_dial(const ordered_json& to, const std::string& via)
 std::string summarize_job(const ordered_json& status) {
   if (!status.at("is_running").get<bool>()) return "This site is not part of a job yet.";
   int members = 0;
-  double samples = 0, speed = 0;
+  double step = 0, speed = 0;
   for (const ordered_json& site : status.at("sites")) {
     if (!site.at("is_member").get<bool>()) continue;
     ++members;
-    samples = std::fmax(samples, number(site, "/report/job_samples"));
+    step = std::fmax(step, number(site, "/report/step"));
     if (state_of(site) == "training") speed += std::fmax(0, number(site, "/report/samples_per_s"));
   }
   return fmt::format(
-      "Job {}: {} site{}, {:.0f} samples, {} samples/s.{}", status.at("job_name").get<std::string>(), members,
-      members == 1 ? "" : "s", samples, amount(speed),
+      "Job {}: {} site{}, step {:.0f}, {} samples/s.{}", status.at("job_name").get<std::string>(), members,
+      members == 1 ? "" : "s", step, amount(speed),
       status.at("has_quorum").get<bool>() ? "" : " This site is waiting for a majority of them.");
 }
 
 Table site_table(const ordered_json& status) {
-  Table table{{"site", "address", "state", "steps", "samples/s", "MB sent", "MB received", "waiting"}, {}, 3};
+  Table table{{"site", "address", "state", "step", "samples/s", "MB sent", "MB received", "waiting"}, {}, 3};
   for (const ordered_json& site : status.at("sites")) {
     const double waiting = number(site, "/report/waited_s") / number(site, "/report/elapsed_s");
     table.rows.push_back(
         {site.at("name").get<std::string>(), site.at("address").get<std::string>(), state_of(site),
-         whole_number(number(site, "/report/steps")), amount(number(site, "/report/samples_per_s")),
+         whole_number(number(site, "/report/step")), amount(number(site, "/report/samples_per_s")),
          amount(1e-6 * number(site, "/sent_bytes")), amount(1e-6 * number(site, "/received_bytes")),
          std::isnan(waiting) ? "-" : fmt::format("{:.1f}%", 100 * waiting)});
   }

@@ -8,14 +8,14 @@ namespace tacit {
 namespace {
 
 // Clips the gradient if the recipe asks for that, and calls Node::step_optimizer().
-void clip_and_step(Node& node, std::optional<long> earlier_steps = {}) {
+void clip_and_step(Node& node) {
   const Buffer gradient = node.gradient();
   if (const double max_norm = node.method().inner->max_grad_norm(); max_norm > 0) {
     const double norm = std::sqrt(ops::dot(gradient, gradient));
     if (!(norm <= max_norm))
       ops::combine(gradient, std::array{Term{static_cast<float>(max_norm / norm), gradient}});
   }
-  node.step_optimizer(earlier_steps);
+  node.step_optimizer();
 }
 
 }  // namespace
@@ -28,11 +28,7 @@ Trainer::Trainer(const Data& data, Engine& engine, const SynchronizerFactory& ma
       key_(data.key),
       engine_(engine),
       scratch_(engine.scratch(task_.scratch_bytes())),
-      synchronizer_(make_synchronizer(*this)) {
-  if (!synchronizer_->node().method().is_time_based()) return;
-  auto& clock = dynamic_cast<SiteClock&>(engine);
-  site_.emplace(Site{clock, clock.pace_by_time()});
-}
+      synchronizer_(make_synchronizer(*this)) {}
 
 void Trainer::initialize(Synchronizer& synchronizer) {
   if (!options_.resume.empty()) return checkpointer_.resume(synchronizer, find_checkpoint(options_.resume));
@@ -47,11 +43,12 @@ bool Trainer::advance() {
   synchronizer_->begin_phase();
   for (;;) {
     switch (synchronizer_->poll()) {
+      case Synchronizer::Need::report: synchronizer_->submit_report(site_report()); break;
       case Synchronizer::Need::batch:
-        synchronizer_->submit_batch(site_ ? begin_span() : compute_gradient(synchronizer_->step()));
+        synchronizer_->submit_batch(compute_gradient(synchronizer_->step()));
         break;
       case Synchronizer::Need::update:
-        site_ ? train_until_now() : clip_and_step(synchronizer_->node());
+        clip_and_step(synchronizer_->node());
         synchronizer_->submit_update();
         break;
       case Synchronizer::Need::messages: return true;
@@ -60,39 +57,20 @@ bool Trainer::advance() {
   }
 }
 
-// Reports the last batch of the previous span.
-BatchResult Trainer::begin_span() {
-  if (site_->steps < 0) {
-    constexpr long sampled_steps = 64;  // some of which may be stragglers
-    double mean_s = 0;
-    for (long step = 0; step < sampled_steps; ++step) mean_s += site_->clock.step_s(step) / sampled_steps;
-    site_->steps = std::lround(static_cast<double>(synchronizer_->step()) * site_->span_s / mean_s);
-    site_->busy_until_s = site_->clock.training_s();
-  }
-  ops::fill(synchronizer_->node().gradient(), 0);
-  site_->last.step_s = site_->span_s;
-  return site_->last;
-}
-
-// A site keeps training while its node waits for the network, but not while it compresses.
-void Trainer::train_until_now() {
-  Node& node = synchronizer_->node();
-  const double now_s = site_->clock.training_s() + 1e-6 * site_->span_s;  // allows for rounding
-  for (; site_->busy_until_s + site_->clock.step_s(site_->steps) <= now_s; ++site_->steps) {
-    site_->busy_until_s += site_->clock.step_s(site_->steps);
-    const BatchResult batch = compute_gradient(site_->steps);
-    if (!std::isfinite(batch.loss))
-      fail("site {}: the loss is not finite; lower the learning rate of `inner`", engine_.rank());
-    site_->last = batch;
-    if (batch.out_of_data) return;
-    clip_and_step(node, site_->steps);
-    node.add_work({1, std::llround(node.batch_size()), node.lr()});
-  }
+// A task has a fixed batch, so a simulated site's part determines only its time and its weight.
+StepReport Trainer::site_report() const {
+  constexpr int parts_per_site = 16;
+  StepReport report;
+  report.batch.groups = parts_per_site * engine_.size();
+  return report;
 }
 
 BatchResult Trainer::compute_gradient(long step) {
   Node& node = synchronizer_->node();
   const int rank = engine_.rank();
+  if (node.method().connects_sites())
+    dynamic_cast<SiteClock&>(engine_).set_batch_scale(synchronizer_->record().fraction(rank) *
+                                                      engine_.size());
   if (!shards_.has_data(rank, step)) return {.out_of_data = true};
   const Key key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
   const Vec parameters = node.model().span();

@@ -28,8 +28,7 @@ class Trainer final : public NodeProgram, private LocalTask {
 
  private:
   BatchResult compute_gradient(long step);
-  BatchResult begin_span();
-  void train_until_now();
+  [[nodiscard]] StepReport site_report() const;
 
   void initialize(Synchronizer& synchronizer) override;
   CheckpointWriter& checkpoints() override { return checkpointer_; }
@@ -44,16 +43,6 @@ class Trainer final : public NodeProgram, private LocalTask {
   const Key key_;
   Engine& engine_;
   const std::span<std::byte> scratch_;
-
-  // A simulated site whose steps are spans of time.
-  struct Site {
-    SiteClock& clock;
-    double span_s;
-    long steps = -1;  // of its optimizer; unknown before the first span
-    double busy_until_s = 0;
-    BatchResult last = {.has_loss = false};
-  };
-  std::optional<Site> site_;
 
   const std::unique_ptr<Synchronizer> synchronizer_;  // last, because its constructor uses the task
 };

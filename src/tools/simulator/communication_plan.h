@@ -117,7 +117,7 @@ struct Cluster {
   bool has_sites = false;          // whether `auto` plans for sites, which never block
 
   [[nodiscard]] Horizon horizon(long steps) const {
-    return {.steps = steps, .nodes = backend.nodes, .is_time_based = has_sites || !backend.speeds.empty()};
+    return {.steps = steps, .nodes = backend.nodes, .has_sites = has_sites || !backend.speeds.empty()};
   }
 };
 

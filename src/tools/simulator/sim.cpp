@@ -8,7 +8,6 @@
 #include <thread>
 
 #include "base/error.h"
-#include "session/site_policy.h"
 #include "simulator/mailboxes.h"
 
 namespace tacit {
@@ -149,25 +148,14 @@ class SimEngine final : public MailboxEngine, public SiteClock {
       clock_.now_s += now_s - cpu_begin_s_;
       cpu_begin_s_ = now_s;
     } else {
-      clock_.now_s += span_s_ > 0 ? span_s_ : step_s(step);
+      const double speed = settings_.speeds.empty() ? 1 : settings_.speeds[static_cast<std::size_t>(rank_)];
+      clock_.now_s += batch_scale_ * settings_.compute.seconds(rank_, step) / speed;
     }
   }
 
-  double step_s(long step) const override {
-    return settings_.compute.seconds(rank_, step) /
-           (settings_.speeds.empty() ? 1 : settings_.speeds[static_cast<std::size_t>(rank_)]);
-  }
-  double pace_by_time() override {
-    std::vector<double> times_s;
-    for (const double speed : settings_.speeds) times_s.push_back(settings_.compute.step_s / speed);
-    return span_s_ = typical_step_s(times_s);
-  }
+  void set_batch_scale(double scale) override { batch_scale_ = scale; }
 
-  void charge_copy(double bytes) override {
-    clock_.now_s += bytes * settings_.compute.copy_s_per_byte;
-    copied_s_ += bytes * settings_.compute.copy_s_per_byte;
-  }
-  double training_s() const override { return clock_.now_s - copied_s_; }
+  void charge_copy(double bytes) override { clock_.now_s += bytes * settings_.compute.copy_s_per_byte; }
 
  private:
   // Each node sends to its successor first, so that no node receives from all peers at once.
@@ -237,7 +225,8 @@ class SimEngine final : public MailboxEngine, public SiteClock {
   Worker& worker_;
   NodeClock& clock_;
   std::size_t scratch_blocks_ = 0;  // requested so far
-  double cpu_begin_s_ = 0, span_s_ = 0, copied_s_ = 0;
+  double cpu_begin_s_ = 0;
+  double batch_scale_ = 1;
   std::vector<Arrival> arrivals_;
 };
 

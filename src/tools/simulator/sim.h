@@ -39,13 +39,8 @@ struct SimSettings {
 class SiteClock {
  public:
   virtual ~SiteClock() = default;
-  // Returns the duration of one of this site's optimizer steps.
-  [[nodiscard]] virtual double step_s(long step) const = 0;
-  // Returns the time so far that compression has left for training.
-  [[nodiscard]] virtual double training_s() const = 0;
-  // Makes the node's steps spans of time, as long as the step that half of the sites achieve. Returns that
-  // time.
-  virtual double pace_by_time() = 0;
+  // Sets the size of the following batches, relative to the one that takes ComputeModel::step_s.
+  virtual void set_batch_scale(double scale) = 0;
 };
 
 // Parses the arguments of `sim(...)`.

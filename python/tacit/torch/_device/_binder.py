@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pathlib
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from ctypes import _Pointer as Pointer
 
 import torch
@@ -26,9 +26,6 @@ class Storage:
     Attributes:
         views: The bound tensors, by role and index.
     """
-
-    run_pass: Callable[..., None] | None = None
-    checksum: Callable[..., None] | None = None
 
     def __init__(self) -> None:
         self.views: dict[tuple[int, int], FlatView] = {}

@@ -2,21 +2,19 @@
 
 import contextlib
 import datetime
-import threading
 import time
-import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 
 from ..._errors import Error
-from .._device._group import IDLE_TIMEOUT, close_gloo_connections, destroy
+from ..._ffi._callbacks import deferring_signals
+from .._device._group import destroy
 
 _Result = TypeVar("_Result")
-# How long a rank that exits after an error still serves rank 0, which may be saving the model.
-_LINGER_S = 3
+_KEEP_ALIVE_S = 5
 
 
 class Ranks:
@@ -27,17 +25,13 @@ class Ranks:
     Args:
         partition: Divides the default group, whose ranks must all call the constructor. Default:
             one part.
-        timeout: The timeout of the methods.
 
     Attributes:
         members: The global ranks of this rank's part.
-        device_group: Their process group with the script's backend, unless there is a timeout. None
-            means the default group.
+        device_group: Their process group with the script's backend. None means the default group.
     """
 
-    def __init__(
-        self, partition: list[list[int]] | None = None, timeout: datetime.timedelta | None = None
-    ) -> None:
+    def __init__(self, partition: list[list[int]] | None = None) -> None:
         is_distributed = dist.is_available() and dist.is_initialized()
         rank, size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
         self.partition = partition or [list(range(size))]
@@ -45,14 +39,12 @@ class Ranks:
         self.rank, self.size = self.members.index(rank), len(self.members)
         has_peers = size > len(self.partition)
         self.group: Any = (
-            dist.new_subgroups_by_enumeration(self.partition, timeout, "gloo")[0]
+            dist.new_subgroups_by_enumeration(self.partition, backend="gloo")[0]
             if has_peers
             else None
         )
         self.device_group: Any = (
-            dist.new_subgroups_by_enumeration(partition)[0]
-            if self.size < size and not timeout
-            else None
+            dist.new_subgroups_by_enumeration(partition)[0] if self.size < size else None
         )
 
     def remove(self) -> None:
@@ -67,18 +59,6 @@ class Ranks:
                 values, self.members[0], self.group, device=torch.device("cpu")
             )
         return value if self.rank == 0 else values[0]
-
-    def on_rank_0(self, function: Callable[[], _Result]) -> _Result:
-        """Return the result of rank 0's call on all ranks, or raise its error."""
-        result = error = None
-        try:
-            result = function() if self.rank == 0 else None
-        except Error as caught:
-            error = caught
-        result, error = self.broadcast((result, error))
-        if error is not None:
-            raise error
-        return cast(_Result, result)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""
@@ -111,57 +91,67 @@ class Ranks:
                 dist.recv(tensor, self.members[source], self.group)
 
 
-class Followers:
-    """Lets rank 0 call the methods of an object on all ranks, whatever their scripts are doing.
+class _Call(NamedTuple):
+    method: Callable[..., object]
+    arguments: tuple[object, ...]
 
-    Each of the other ranks runs the calls on a thread. They receive a `Ranks` of their own as their
-    first argument.
-    """
 
-    def __init__(self, target: object, ranks: Ranks) -> None:
-        self._ranks, self._target = Ranks(ranks.partition, IDLE_TIMEOUT), weakref.proxy(target)
-        self._called_s = 0.0
-        self._thread = threading.Thread(target=self._serve, name="tacit follower", daemon=True)
-        self.stop = weakref.finalize(target, self._stop)  # also runs at exit
+class _Return(NamedTuple):
+    result: Any = None
+    error: BaseException | None = None
+
+
+class Leader:
+    """Lets rank 0 run a function that decides which collectives all ranks execute."""
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._sent_s = 0.0
+        self._is_in_step = True  # otherwise a call has failed, maybe within a collective
+
+    def run(self, target: object, function: Callable[[], _Result]) -> _Result:
+        """Return the result of rank 0's function on all ranks, or raise its exception.
+
+        The other ranks meanwhile serve its calls on their `target`.
+        """
         if self._ranks.rank > 0:
-            self._thread.start()
-
-    def call(self, name: str, *arguments: object, **local: object) -> None:
-        """Call a method on all ranks.
-
-        Only rank 0 receives the `local` arguments. Not thread-safe.
-        """
-        if self._ranks.size > 1 and not self.stop.alive:
-            raise RuntimeError("the other ranks have stopped serving this one")
-        self._ranks.broadcast((name, arguments))
-        getattr(self._target, name)(self._ranks, *arguments, **local)
-        self._ranks.barrier()
-
-    def _serve(self) -> None:
+            with deferring_signals():
+                return cast(_Result, self._follow(target))
         try:
-            while call := self._next_call():
-                self._called_s = time.monotonic()
-                getattr(self._target, call[0])(self._ranks, *call[1])
-                self._ranks.barrier()
-        except BaseException:
-            close_gloo_connections(self._ranks.group)  # rank 0 would wait for this one
+            result = function()
+        except (Error, SystemExit, KeyboardInterrupt) as error:
+            if self._is_in_step:
+                with contextlib.suppress(RuntimeError):  # another rank may have exited
+                    self._send(_Return(error=error))
             raise
+        self._send(_Return(result))
+        return result
 
-    def _next_call(self) -> Any:
-        # Rank 0 has stopped, or the group has been destroyed.
-        with contextlib.suppress(RuntimeError, ValueError):
-            return self._ranks.broadcast(None)
+    def call(
+        self, target: object, method: Callable[..., _Result], *arguments: object, **local: object
+    ) -> _Result:
+        """Within rank 0's function, call a method on all ranks. The others lack `local`."""
+        self._is_in_step = False
+        self._send(_Call(method, arguments))
+        result = method(target, *arguments, **local)
+        self._is_in_step = True
+        return result
 
-    def _stop(self) -> None:
-        """End the threads.
+    def keep_alive(self) -> None:
+        """Within rank 0's function, restart the timeout of the other ranks."""
+        if time.monotonic() > self._sent_s + _KEEP_ALIVE_S:
+            self._send(None)
 
-        PyTorch aborts the process if one of them returns from a wait during interpreter shutdown.
-        """
-        self._called_s = time.monotonic()
-        while self._thread.is_alive() and time.monotonic() < self._called_s + _LINGER_S:
-            time.sleep(0.01)
-        if self._ranks.size > 1:
-            close_gloo_connections(self._ranks.group)
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(_LINGER_S)
-        self._ranks.remove()
+    def _send(self, message: _Call | _Return | None) -> None:
+        self._ranks.broadcast(message)
+        self._sent_s = time.monotonic()
+
+    def _follow(self, target: object) -> Any:
+        while True:
+            message = self._ranks.broadcast(None)
+            if isinstance(message, _Call):
+                message.method(target, *message.arguments)
+            elif isinstance(message, _Return):
+                if message.error is not None:
+                    raise message.error
+                return message.result

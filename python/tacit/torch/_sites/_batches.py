@@ -10,9 +10,56 @@ from typing import Any, NamedTuple
 from torch.utils._pytree import tree_leaves, tree_map
 
 from ..._errors import ConfigError
-from ._division import Portion
 
-_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 / golden ratio; its multiples spread evenly over any interval
+
+class Batch(NamedTuple):
+    """The parts into which one rank's batch can be divided."""
+
+    micro_batches: int = 1  # 1 if the script cannot leave any out
+    groups: int = 1  # of samples that must stay together, per micro-batch
+    prefers_pairs: bool = False  # of groups, because mixup needs an even number of samples
+
+    @property
+    def parts(self) -> int:
+        return max(self.micro_batches, self.groups)
+
+
+class Portion(NamedTuple):
+    """An interval of the micro-batches of a step, or of the samples of each one.
+
+    It consists of the parts from `start` to `stop` out of `total`, and is that of the site at
+    the index `site` among `sites`.
+    """
+
+    splits: bool = False  # micro-batches
+    start: int = 0
+    stop: int = 1
+    total: int = 1
+    site: int = 0
+    sites: int = 1
+    has_unequal_ranks: bool = False  # whether the sites differ in their number of ranks
+
+    @property
+    def fraction(self) -> float:
+        return (self.stop - self.start) / self.total
+
+    def micro_batches(self, count: int) -> range:
+        return range(count) if self.splits else self._select(count)
+
+    def groups(self, count: int) -> range:
+        return self._select(count) if self.splits else range(count)
+
+    def _select(self, count: int) -> range:
+        """Return at least one item. The sites' items are disjoint if there are enough."""
+        if count < self.sites:
+            return range(self.site % count, self.site % count + 1)
+        # In a short batch, each site first gets one item.
+        reserved = 1 if count < self.total else 0
+        rest = count - reserved * self.sites
+        return range(
+            reserved * self.site + rest * self.start // self.total,
+            reserved * (self.site + 1) + rest * self.stop // self.total,
+        )
 
 
 class Selection:
@@ -83,41 +130,17 @@ class Selection:
         )
 
 
-class Share(NamedTuple):
-    """The whole batches that a site takes, if the sites do not divide them.
+class Turn(NamedTuple):
+    """A place among the sites or processes that take whole batches from one order."""
 
-    Each step of the script maps to a point in [0, 1), and belongs to the site whose interval
-    contains it. Intervals are proportional to speed, so all sites move through the data together.
-    """
-
-    low: float = 0
-    high: float = 1
-    start: int = 0  # other sites have covered the samples before it, while this one was absent
-    rank: int = 0  # this process in its launch
+    rank: int = 0
     ranks: int = 1
 
-    def includes(self, step: int) -> bool:
-        return self.low <= step * _GOLDEN % 2**64 / 2**64 < self.high
 
-
-def take_share(batches: Iterator[tuple[int, Any]], share: Callable[[], Share]) -> Iterator[Any]:
-    """Yield the micro-batches of an independent site, given each one's step. Yield at least one."""
-    is_empty = True
-    left_out = []
-    for step, batch in batches:
-        if share().includes(step):
-            is_empty = False
-            yield batch
-        else:
-            left_out = [batch]
-    if is_empty:
-        yield from left_out
-
-
-def take_turns(batches: Iterator[Any], share: Callable[[], Share]) -> Iterator[Any]:
-    """Yield the batches of one process of a launch. All processes get the same number."""
-    while turn := list(itertools.islice(batches, share().ranks)):
-        yield turn[share().rank % len(turn)]
+def take_turns(batches: Iterator[Any], turn: Callable[[], Turn]) -> Iterator[Any]:
+    """Yield the batches of one site or process. All get the same number."""
+    while group := list(itertools.islice(batches, turn().ranks)):
+        yield group[turn().rank % len(group)]
 
 
 def copied(batch: Any) -> Any:

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ._driver import Progress
+from ._job import Progress
 from ._passes import Position
 
 _KEY = "tacit_bookmark"

@@ -13,14 +13,14 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from ..._errors import ConfigError, inform, warn
 from . import _loaders
-from ._batches import Selection, Share
+from ._batches import Batch, Portion, Selection, Turn
 from ._bookmark import Bookmark
-from ._division import Batch, Portion
-from ._driver import Driver, Script
+from ._driver import Driver
+from ._job import Script
 from ._loaders import Distribution, Source
 from ._passes import Passes, Position
 from ._random import RandomStreams
-from ._reports import Epoch
+from ._status import Epoch
 
 _MAX_PREFETCHED_STEPS = 16
 
@@ -58,6 +58,7 @@ class Data:
         self._missed_steps = start.position.missed_steps
         self._sizes: list[int] = []  # of each source's micro-batches
         self._accumulation_steps = 1
+        self._parts = 1  # into which the batch can be divided
         self._framework = Framework()
         self._why_not = "the script does not pass its data to site.shard()"  # until the user knows
         self._has_stepped = False
@@ -270,27 +271,26 @@ class Data:
         elif self._script.launch.is_divided:
             distribution = Distribution.TURNS
         else:
-            distribution = Distribution.SHARES
-        counts_steps = self._script.launch.is_divided or self._framework.counts_steps
+            distribution = Distribution.WHOLE
         return Source(
             passes,
             self.selection or Selection(),
             distribution,
-            share=lambda: Share() if self._driver.is_finished else self._driver.progress.share,
+            turn=lambda: Turn() if self._driver.is_finished else self._driver.turn,
             size=size,
             accumulation_steps=self._accumulation_steps if self.selection and may_skip else 1,
-            keeps_length=counts_steps and not self.selection,
             has_begun=has_begun,
         )
 
     def _share_order(self) -> RandomStreams:
         """Return random streams with the order of the site that has started the job."""
         launch = self._script.launch
-        progress = self._driver.progress
+        turn = self._driver.turn
         device = next(iter(self._script.replica.parameters.values())).device
-        name = str(progress.share.rank) if launch.is_divided else progress.name
+        name = str(turn.rank) if launch.is_divided else self._driver.progress.name
+        processes = turn.ranks if launch.is_divided else launch.world.size
         streams = RandomStreams(
-            device, name, self.epoch, self._start.order, is_alone=progress.share.ranks == 1
+            device, name, self.epoch, self._start.order, is_alone=processes == 1
         )
         own = streams.initial
         if launch.count > 1:
@@ -326,36 +326,68 @@ class Data:
         )
 
     def _may_divide(self) -> bool:
-        takes_whole_batches = self._script.launch.is_divided or self._script.options.batch == "grow"
-        return not (takes_whole_batches or self._driver.in_lockstep)
+        return not (self._script.launch.is_divided or self._script.options.batch == "grow")
 
     def _divide(self, batch: Batch) -> None:
-        if self._driver.in_lockstep:
-            self._why_not = "the method runs in lockstep"
-        elif batch.parts == 1:
+        if batch.parts == 1:
             self._why_not = "the batch has no parts that tacit can give to different sites"
         elif self._may_divide():
-            self._driver.divide(batch)
             self.selection = Selection(self._multiple(), batch.prefers_pairs)
             self._why_not = ""
+            self._parts = batch.parts
+            self._announce_length()
+        if not self._script.launch.is_divided:
+            self._driver.describe_batch(batch if self.selection else Batch())
+
+    def _announce_length(self) -> None:
+        steps = self._script.steps
+        size = self._driver.batch_size
+        length = f"batch of {size} samples"
+        if steps:
+            length = f"{steps:,} steps of {size} samples, {steps * size:,} in total"
+        if self._script.launch.ranks.rank == 0 and not self._driver.is_finished:
+            inform(f"the job keeps the script's {length}")
+
+    def _announce_part(self, previous: Portion, portion: Portion) -> None:
+        if self._script.launch.ranks.rank > 0 or portion.fraction == previous.fraction:
+            return
+        size = self._driver.batch_size
+        part = round(portion.fraction * size)
+        text = f"from step {self._step}, this site computes {part} of each step's {size} samples"
+        if portion.sites > 1:
+            text += ", in smaller micro-batches" if portion.splits else ", in fewer micro-batches"
+        inform(text)
+        if portion.splits and (previous.sites == 1 or not previous.splits):
+            inform(
+                "smaller micro-batches affect batch normalization and in-batch negatives; to "
+                "forbid them, set TACIT_BATCH=keep-micro-batch"
+            )
+        if portion.sites > self._parts:
+            warn(
+                f"the batch has only {self._parts} parts for {portion.sites} sites, so some repeat "
+                "the work of others; use a larger batch, or set TACIT_BATCH=grow on all sites"
+            )
 
     def _follow_job(self) -> None:
         """Take this site's current part, and count the steps that the job has taken without it."""
         progress = self._driver.progress
-        covered = progress.samples if self.selection else progress.share.start
-        if not (self.selection and self._framework.counts_steps):
-            self._missed_steps += max(0, covered // self._driver.batch_size - self._step)
-        self._step = progress.samples // self._driver.batch_size
+        counts_steps = self.selection and self._framework.counts_steps
+        if not (counts_steps or self._script.launch.is_divided):
+            self._missed_steps += max(0, progress.step - self._step)
+        self._step = progress.step
         for passes in self.sources:
             passes.missed_steps = self._missed_steps
-        if self.selection:
-            self.selection.portion = Portion() if self._driver.is_finished else progress.portion
+        if self.selection and progress.is_finished:
+            self.selection.portion = Portion()
+        elif self.selection:
+            self._announce_part(self.selection.portion, progress.portion)
+            self.selection.portion = progress.portion
 
     def _report(self) -> None:
         current = self.sources[0].trained if self.selection else None
         if current and current.length and current.fingerprint and not current.is_outdated:
             steps = current.length // self.sources[0].micro_batches
-            self._driver.reports.epoch = Epoch(current.epoch, steps, current.fingerprint)
+            self._driver.reports.own.epoch = Epoch(current.epoch, steps, current.fingerprint)
 
     def _check_reuse(self) -> None:
         current = self.sources[0].trained if self.selection else None
@@ -374,19 +406,16 @@ class Data:
             return
         effect = (
             f"each of the {sites} sites takes whole batches, {self._driver.batch_size} samples "
-            "here, so the job has a larger batch and fewer steps than the script"
+            "here, so the job has a larger batch than the script, and takes its steps at the pace "
+            "of the slowest site"
         )
         if self._script.options.batch == "grow":
             inform(effect)
         else:
             warn(
-                f"the batch is not divided, because {self._why_not}: {effect}, which usually "
-                "raises the final loss. To accept that, set TACIT_BATCH=grow"
+                f"the batch is not divided, because {self._why_not}: {effect}. To accept that, "
+                "set TACIT_BATCH=grow"
             )
-        inform(
-            "a schedule that counts this site's own steps does not reach its end; step it in every "
-            "step and pass it as `scheduler`, or compute it from site.step"
-        )
         self._why_not = ""
 
 

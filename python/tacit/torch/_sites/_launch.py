@@ -8,7 +8,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
@@ -20,6 +20,8 @@ from .._replica._ranks import Ranks
 from ._options import Options, check_backend_options, reject_options
 
 _COUNTED_STEPS = 8
+_GradScaler: Any = torch.amp.GradScaler
+_step_if_finite = _GradScaler._maybe_opt_step
 _RUNS_STEP_HOOKS = torch.optim.Optimizer.profile_hook_step(print).__code__
 # Default groups that a site has created, not the script.
 _own_groups: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -173,46 +175,64 @@ def _init_process_group() -> None:
 class EmptySteps:
     """Turns a step that GradScaler would skip into a step without gradients, until `remove`.
 
-    An overflow affects only one site, but the scripts of a launch must count the same steps, or
-    their collectives mismatch.
+    An overflow affects only one site, but all sites must count the same steps.
+
+    Args:
+        optimizers: The site's optimizers.
+        reads_gradients: Whether the site averages or clips the gradients of all of them at once.
     """
 
-    def __init__(
-        self, optimizers: Sequence[torch.optim.Optimizer], scaler: Any, in_lockstep: bool
-    ) -> None:
-        def step_always(optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
-            if optimizer not in optimizers or not any(state["found_inf_per_device"].values()):
-                return type(scaler)._maybe_opt_step(scaler, optimizer, state, *args, **kwargs)
-            self._hide_gradients(optimizer)
-            return optimizer.step(*args, **kwargs)
+    _active: ClassVar[list["EmptySteps"]] = []
 
-        self._attributes = {} if scaler is None else vars(scaler)
-        self._attributes["_maybe_opt_step"] = step_always
-        # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
-        self._hooks = [
-            optimizer.register_step_pre_hook(self._clear_overflow)
-            for optimizer in optimizers
-            if in_lockstep
-        ]
-        self._hooks += [
-            optimizer.register_step_post_hook(once_per_step(self._restore_gradients))
-            for optimizer in optimizers
-        ]
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], reads_gradients: bool) -> None:
+        self._optimizers = optimizers
+        self._reads_gradients = reads_gradients
         self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
+        # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
+        self._hooks = [one.register_step_pre_hook(self._clear_overflow) for one in optimizers]
+        self._hooks += [
+            one.register_step_post_hook(once_per_step(self._restore_gradients))
+            for one in optimizers
+        ]
+        self._active.append(self)
+        _GradScaler._maybe_opt_step = EmptySteps._step_always
 
     def remove(self) -> None:
-        del self._attributes["_maybe_opt_step"]
+        self._active.remove(self)
+        if not self._active:
+            _GradScaler._maybe_opt_step = _step_if_finite
         for hook in self._hooks:
             hook.remove()
 
+    @staticmethod
+    def _step_always(scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any) -> Any:
+        for steps in EmptySteps._active:
+            if optimizer in steps._optimizers:
+                steps._check_scaling()
+                if any(state["found_inf_per_device"].values()):
+                    steps._hide_gradients(optimizer)
+                return optimizer.step(*args, **kwargs)
+        return _step_if_finite(scaler, optimizer, state, *args, **kwargs)
+
+    def _check_scaling(self) -> None:
+        if self._reads_gradients and len(self._optimizers) > 1:
+            raise ConfigError(
+                "GradScaler unscales the gradients of several optimizers at different times; use "
+                "a method that only averages models, without max_norm"
+            )
+
     def _clear_overflow(self, optimizer: Any, *_: object) -> None:
-        if getattr(optimizer, "found_inf", None):
+        if getattr(optimizer, "found_inf", None) is None:
+            return
+        self._check_scaling()
+        if optimizer.found_inf:
             optimizer.found_inf = torch.zeros_like(optimizer.found_inf)
             self._hide_gradients(optimizer)
 
     def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
         for parameter in optimized_parameters(optimizer):
-            self._hidden[parameter], parameter.grad = parameter.grad, None
+            self._hidden[parameter] = parameter.grad
+            parameter.grad = None
 
     def _restore_gradients(self, *_: object) -> None:
         for parameter in list(self._hidden):
@@ -259,19 +279,3 @@ def once_per_step(hook: Callable[..., Any]) -> Any:
         )
 
     return torch.compiler.disable(outermost)
-
-
-def require_scaler(*_: object) -> None:
-    """A forward hook for a script that has not passed its GradScaler."""
-    if (
-        not torch.compiler.is_compiling()
-        and torch.is_grad_enabled()
-        and any(
-            torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16
-            for device in ("cuda", "cpu")
-        )
-    ):
-        raise ConfigError(
-            "with float16, pass the script's GradScaler to the site as `scaler`; otherwise an "
-            "overflow would make the hosts of this launch take different numbers of steps"
-        )

@@ -29,7 +29,7 @@ from torch.utils.data import (
 )
 
 from ..._errors import ConfigError
-from ._batches import Selection, Share, copied, take_share, take_turns
+from ._batches import Selection, Turn, copied, take_turns
 from ._passes import Pass, Passes
 from ._random import Generators
 
@@ -41,7 +41,7 @@ class Distribution(enum.Enum):
     """How the script's steps are distributed."""
 
     PARTS = enum.auto()  # each site takes a part of every step
-    SHARES = enum.auto()  # independent sites take whole steps, in proportion to their speeds
+    WHOLE = enum.auto()  # independent sites take whole batches in turn
     TURNS = enum.auto()  # the processes of a launch take batches in turn
 
 
@@ -52,28 +52,26 @@ class Source:
     Attributes:
         size: The samples of a micro-batch.
         accumulation_steps: The micro-batches per step among which to select, or 1 to keep all.
-        keeps_length: Whether a pass that leaves batches to others repeats the script's sampler
-            until it has the loader's length.
         has_begun: Returns whether a resumed script has stopped skipping the batches that are done.
     """
 
     passes: Passes
     selection: Selection
     distribution: Distribution
-    share: Callable[[], Share]
+    turn: Callable[[], Turn]
     size: int
     accumulation_steps: int
-    keeps_length: bool
     has_begun: Callable[[], bool]
 
     def open(self, current: Pass, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Start a pass, and return the micro-batches of the steps in which this site takes part."""
         with self.passes.streams.order():
             batches = iterate()
-        if not (self.keeps_length and current.length):
-            return self._own_steps(current, batches)
-        repeated = itertools.chain(batches, _repeat(iterate))
-        return itertools.islice(self._own_steps(current, repeated), current.length)
+        if self.distribution is not Distribution.PARTS:
+            if current.length:  # the sampler repeats until each site has the loader's length
+                batches = itertools.chain(batches, _repeat(iterate))
+            batches = itertools.islice(take_turns(batches, self.turn), current.length or None)
+        return (batch for _, batch in self.passes.iterate(current, batches))
 
     def deliver(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield this site's micro-batches of each step, when the script asks for them.
@@ -89,16 +87,6 @@ class Source:
                 yield from step[: own.start] + step[own.stop :]
         if self.distribution is not Distribution.TURNS:  # those processes resume bitwise
             self.passes.end()
-
-    def _own_steps(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
-        numbered = self.passes.iterate(current, batches)
-        if self.distribution is Distribution.SHARES:
-            size = self.passes.micro_batches
-            by_step = ((current.epoch + index // size, batch) for index, batch in numbered)
-            return take_share(by_step, self.share)
-        if self.distribution is Distribution.TURNS:
-            return take_turns((batch for _, batch in numbered), self.share)
-        return (batch for _, batch in numbered)
 
 
 def select_from_iterator(batches: Iterator[Any], source: Source) -> Iterator[Any]:

@@ -1,124 +1,206 @@
-"""A model as the ranks of one site hold it together, replicated or sharded."""
+"""Gives a session access to the script's tensors."""
 
+from __future__ import annotations
+
+import abc
+import contextlib
+import ctypes
+import time
+from collections.abc import Callable, Iterator, Sequence
+from ctypes import _Pointer as Pointer
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from ..._errors import ConfigError, warn
-from ..._ffi._native import MethodFlag
+from ..._ffi import _arrays, _callbacks
+from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
+from ..._ffi._native import MethodFlag, Role, library
+from ..._session import Session
+from .._device import _staging
+from .._device._binder import Binder
+from .._device._update import Update
 from .._replica import _shards
 from .._replica._checksums import checksum
-from .._replica._flat import PIECE, FlatView, pieces
-from .._replica._ranks import Ranks
-from .._replica._replica import Replica, Tensors, find_unused
+from .._replica._flat import FlatView, part, pieces
+from .._replica._ranks import Leader, Ranks
+from .._replica._replica import Tensors
+from ._job import Result, Script
 from ._padding import Padding
 from ._sharded import ShardedState
-from ._state import HostState, Offer, gather, scatter
+from ._snapshot import Snapshot
 
 
-class Snapshot:
-    """The values of tensors in host memory.
-
-    Ranks divide those that they all hold, unless `ranks` is None.
-    """
-
-    def __init__(self, tensors: list[torch.Tensor], ranks: Ranks | None) -> None:
-        # Each entry has a tensor, an index, the only holder and the value.
-        self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []
-        loads = [0] * (ranks.size if ranks else 1)
-        for tensor in tensors:
-            local = _shards.local(tensor).detach()
-            if (
-                ranks is None
-                or ranks.size == 1
-                or hasattr(tensor, "device_mesh")
-                or local.numel() < PIECE // 16
-            ):
-                self._saved.append((tensor, ..., None, _to_host(local)))
-                continue
-            for span in pieces(range(len(local)), max(1, PIECE // local[0].numel())):
-                rows = local[index := slice(span.start, span.stop)]
-                holder = loads.index(min(loads))
-                loads[holder] += rows.nbytes
-                self._saved.append(
-                    (
-                        tensor,
-                        index,
-                        ranks.members[holder],
-                        _to_host(rows) if holder == ranks.rank else None,
-                    )
-                )
-        self.is_collective, self._group = any(loads), ranks.device_group if ranks else None
-
-    def restore(self) -> None:
-        for tensor, index, holder, value in self._saved:
-            # The script may have moved the model meanwhile.
-            target = _shards.local(tensor).detach()[index]
-            if value is not None:
-                target.copy_(value)
-            if holder is not None:
-                dist.broadcast(staged := target.contiguous(), holder, self._group)
-                target.copy_(staged)
-
-
-class SiteModel:
-    """Moves the trainable parameters between a site's ranks and its state.
-
-    All methods are collective.
+class Model(abc.ABC):
+    """The script's model. All ranks of the site call each method together.
 
     Attributes:
-        state: The site's state on this rank.
-        shapes: The shapes of the trainable parameters, and of any padding between them.
-        statistics: By role, the running statistics that the session synchronizes, in host memory.
+        step: The job's steps that the shared model contains, or None if it contains all.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        ranks: Ranks,
-        method: MethodFlag,
-        samples: int,
-        state_location: str | None,
-    ) -> None:
-        self._model = replica.module
-        self._replica = replica
-        self._parameters = replica.parameters
-        self._ranks = ranks
-        _check_layout(self._model, ranks)
-        self._padding = Padding(self._parameters if MethodFlag.LOOKAHEAD in method else {})
-        self.shapes = {name: p.shape for name, p in self._padding.insert(self._parameters).items()}
-        self.statistics = {
-            role: {name: _to_host(tensor).float() for name, tensor in tensors.items()}
-            for role, tensors in replica.statistics().items()
-        }
-        weights = self._view(replica.weights(), ranks)
-        self.device = weights.device
-        self.state: ShardedState | HostState
-        if MethodFlag.LOOKAHEAD in method and state_location in (None, "host", "device"):
-            on_device = (
-                state_location == "device" if state_location else weights.device.type != "cpu"
-            )
-            names = list(self.shapes)
-            self.state = ShardedState(
-                weights,
-                ranks,
-                samples,
-                on_device,
-                lambda indices: replica.row_moments(names[index] for index in indices),
-            )
-        elif state_location in (None, "host"):
-            self.state = HostState(weights, ranks, samples, MethodFlag.GRADIENTS in method)
-        else:
-            raise ConfigError(
-                "state_location must be 'host', or 'device' with tacit.Auto, got "
-                f"{state_location!r}"
-            )
+    step: int | None = None
+
+    def __init__(self, script: Script) -> None:
+        self._replica = script.replica
+        self._ranks = script.launch.ranks
+        self._final = Snapshot([], None)
+        self.device = _shards.local(next(iter(self._replica.weights().values()))).device
+
+    @abc.abstractmethod
+    def serve(self, function: Callable[[], Result], roles: Sequence[Role] = ()) -> Result:
+        """Call a function on rank 0, and return its result on all ranks.
+
+        The session may meanwhile access the weights, the running statistics and the `roles`.
+        """
 
     def check_replicas(self) -> None:
-        """Raise ConfigError if the ranks' replicated parameters differ."""
-        sums = [checksum(p) for p in self._parameters.values() if not hasattr(p, "device_mesh")]
-        if self._ranks.size > 1 and not self._ranks.agree(sums):
+        """After a step, raise ConfigError if the ranks do not train one model."""
+
+    @abc.abstractmethod
+    def load_shared(self) -> None:
+        """Replace the parameters with the shared model."""
+
+    @abc.abstractmethod
+    def load_own(self, timeout_s: float) -> None:
+        """Undo `load_shared`. Unless `timeout_s` is 0, all ranks must arrive within it."""
+
+    @abc.abstractmethod
+    def keep_final(self) -> None:
+        """Remember the model with which the job has ended."""
+
+    def load_final(self) -> None:
+        """Undo all changes since `keep_final`."""
+        self._final.restore()
+        self._replica.update_parameters()
+
+    def close(self) -> None:
+        """Free what only an open site needs. Any rank may call this alone."""
+
+
+class BoundModel(Model):
+    """The model of one process of a backend. Its session works directly on the tensors."""
+
+    def __init__(self, script: Script, method: MethodFlag) -> None:
+        if script.replica.is_sharded:
+            raise ConfigError(
+                "with a backend, each process needs the whole model; to use a sharded model, set "
+                "none"
+            )
+        super().__init__(script)
+        self._reads_moments = MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive
+        self._is_final = False
+        has_state = MethodFlag.OPTIMIZER_STATE in method
+        self.state_names = self._replica.state_names() if has_state else []
+
+    def attach(self, session: Session) -> None:
+        self._session = session
+        self._binder = Binder(session, self._replica.parameters.values())
+        if self._reads_moments:
+            session._set_moment_callback(self._read_moments)
+
+    @torch.no_grad()
+    def serve(self, function: Callable[[], Result], roles: Sequence[Role] = ()) -> Result:
+        if Role.GRADIENTS in roles:
+            self._binder.bind(Role.GRADIENTS, self._replica.gradients(self._binder.in_place))
+        if Role.OPTIMIZER_STATE in roles:
+            self._replica.refresh()
+            for index, name in enumerate(self.state_names):
+                self._binder.bind(Role.OPTIMIZER_STATE, self._replica.optimizer_state(name), index)
+        self._binder.bind(Role.PARAMETERS, self._replica.weights())  # the script may move tensors
+        for role, tensors in self._replica.statistics().items():
+            self._binder.bind(role, tensors)
+        result = function()
+        self._binder.release_gradients()
+        self._replica.update_parameters()
+        return result
+
+    def load_shared(self) -> None:
+        if self._session.active:
+            self.serve(self._session.average_model)
+        elif not self._is_final:
+            warn(
+                "the other sites are gone, so this site's own weights take the place of the "
+                "shared model"
+            )
+
+    def load_own(self, timeout_s: float) -> None:
+        if self._session.active:
+            self.serve(self._session.restore_model)
+        elif self._is_final:
+            self.load_final()
+
+    def keep_final(self) -> None:
+        self._is_final = True
+        self._final = Snapshot(self._replica.synchronized_tensors(), None)
+
+    def close(self) -> None:
+        self._final = Snapshot([], None)
+
+    def _read_moments(self, index: int, address: int) -> None:
+        moments = self._replica.row_moments([list(self._replica.parameters)[index]])
+        ctypes.memmove(address, moments.data_ptr(), moments.nbytes)
+
+
+class SiteModel(Model):
+    """A model that the ranks of a site hold together, replicated or sharded.
+
+    It keeps the shared model, which therefore outlives a failed session: in a `ShardedState` with
+    `auto`, and otherwise as a copy on rank 0. Methods that are not part of `Model` are for rank 0,
+    within `serve`.
+
+    Attributes:
+        busy_s: On rank 0, the total time for which the session has accessed tensors.
+    """
+
+    step: int = 0
+
+    def __init__(self, script: Script, method: MethodFlag) -> None:
+        super().__init__(script)
+        _check_layout(self._replica.module, self._ranks)
+        looks_ahead = MethodFlag.LOOKAHEAD in method
+        self._padding = Padding(self._replica.parameters if looks_ahead else {})
+        self._leader = Leader(self._ranks)
+        self._views: dict[Role, FlatView] = {}  # of the tensors that this `serve` has accessed
+        self._session: Session | None = None
+        self._dtypes: list[torch.dtype] = []  # of the weights, as the session knows them
+        self._own: Snapshot | None = None  # while other weights are loaded
+        self._has_stepped = False
+        self.busy_s = 0.0
+        self._state: ShardedState | None = None
+        self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
+        weights = self._flatten(self._replica.weights())
+        location = script.options.state_location
+        if looks_ahead:
+            names = list(self._padding.insert(self._replica.parameters))
+            self._state = ShardedState(
+                weights,
+                self._ranks,
+                location == "device" if location else self.device.type != "cpu",
+                lambda indices: script.replica.row_moments(names[index] for index in indices),
+            )
+        elif location == "device":
+            raise ConfigError("state_location must be 'host', or 'device' with tacit.Auto")
+        else:
+            self._copy.resize_(len(weights.span) if self._ranks.rank == 0 else 0)
+            _gather(weights, weights.span, self._copy)
+
+    @torch.no_grad()
+    def serve(self, function: Callable[[], Result], roles: Sequence[Role] = ()) -> Result:
+        if Role.OPTIMIZER_STATE in roles:
+            self._replica.refresh()
+            self._declare_weights()
+        try:
+            result, self.step = self._leader.run(self, lambda: (function(), self.step))
+            return result
+        finally:
+            self._release_views()
+
+    def check_replicas(self) -> None:
+        if self._has_stepped or self._ranks.size == 1:
+            return
+        self._has_stepped = True
+        replicated = [p for p in self._replica.parameters.values() if not hasattr(p, "device_mesh")]
+        if not self._ranks.agree(list(map(checksum, replicated))):
             raise ConfigError(
                 "the ranks of this site have different weights after a step. tacit only connects "
                 "sites; wrap the model in DistributedDataParallel, shard it with fully_shard, or "
@@ -126,95 +208,220 @@ class SiteModel:
             )
 
     @torch.no_grad()
-    def exchange(self, offer: Offer) -> None:
-        """Serve an offer."""
+    def load_shared(self) -> None:
+        self._replica.repair_statistics()
+        self._own = self._snapshot()
+        self._final.restore()
+        self._write_shared(self._flatten(self._replica.parameters))
+        self.step = self._ranks.broadcast(self.step)
+
+    @torch.no_grad()
+    def load_own(self, timeout_s: float) -> None:
+        assert self._own is not None
+        own = self._own
+        self._own = None
+        if own.is_collective:
+            self._ranks.barrier(timeout_s)
+        _shards.reshard(self._replica.module)
+        own.restore()
+
+    def keep_final(self) -> None:
+        layers = self._replica.statistics().values()
+        self._final = Snapshot([tensor for tensors in layers for tensor in tensors.values()], None)
+        self.load_final()
+
+    @torch.no_grad()
+    def load_final(self) -> None:
         self._replica.refresh()
-        _shards.reshard(self._model)
-        self._replica.check_parameters()
-        self.state.exchange(self._view(self._replica.weights(), self._ranks), offer)
-        self._replica.update_parameters()
-        if offer.resets:
-            self._replica.reset_optimizers()
-        if offer.discards:
-            self._load_statistics(self._ranks)
-        self._replica.repair_statistics()
-        for tensor, copy in self._statistics_with_copies() if offer.gives or offer.takes else ():
-            copy.copy_(tensor)
+        self._reset()
+        self._release_views()
+        self._final.restore()
 
-    @torch.no_grad()
-    def give_gradients(self) -> None:
-        gather(FlatView(self._replica.gradients().values(), self._ranks), self._gradient)
+    def attach(self, session: Session) -> None:
+        """Bind a new session. If it is not the first, return to the shared model."""
+        if self._session is not None:
+            self.reset()
+        self._session = session
+        self._dtypes = []
+        storage = _Storage(self) if self._state is None else _PassStorage(self)
+        session._set_storage(_callbacks.Storage(storage))
+        self._declare_weights()
+        _declare(session, Role.GRADIENTS, self._padding.insert(self._replica.parameters))
+        for role, tensors in self._replica.statistics().items():
+            _declare(session, role, tensors)
 
-    @torch.no_grad()
-    def take_gradients(self) -> None:
-        scatter(self._gradient, FlatView(self._replica.gradients().values(), self._ranks))
-        sizes = [shape.numel() for shape in self.shapes.values()]
-        self._replica.drop_unused_gradients(
-            self._ranks.on_rank_0(lambda: find_unused(self._gradient.split(sizes)))
-        )
+    def keep_shared(self, step: int) -> None:
+        """Copy the session's shared model, or its last one if it has ended."""
+        assert self._session is not None
+        if self._state is not None:
+            return
+        copy = self._copy
+        if self._session.active:
+            self._session._call(library.tacit_copy_shared_model, copy.data_ptr(), len(copy))
+        else:
+            self.call(SiteModel._read, Role.PARAMETERS, range(len(copy)), values=copy)
+        self.step = step
 
-    @torch.no_grad()
-    def load_shared(self, only_rank_0: bool, with_statistics: bool) -> tuple[Snapshot, int]:
-        """Load the shared model, and optionally the job's running statistics.
+    def reset(self) -> None:
+        """Discard the steps that have not reached the shared model."""
+        self.call(SiteModel._reset)
 
-        Return the previous values, and rank 0's samples.
-        """
-        _shards.reshard(self._model)
-        self._replica.repair_statistics()
-        ranks, tensors = None if only_rank_0 else self._ranks, list(self._parameters.values())
-        previous = Snapshot(
-            tensors + [tensor for tensor, _ in self._statistics_with_copies() if with_statistics],
-            ranks,
-        )
-        if with_statistics:
-            self._load_statistics(ranks)
+    def keep_alive(self) -> None:
+        """Keep the other ranks from timing out during a long wait."""
+        self._leader.keep_alive()
+
+    @contextlib.contextmanager
+    def own_weights(self) -> Iterator[None]:
+        """Interrupt a block of `load_shared`, if any, so that the session can access the model."""
+        self.call(SiteModel._swap_weights)
         try:
-            return previous, self.state.load_shared(
-                self._view(self._parameters, ranks), only_rank_0
-            )
-        except (RuntimeError, ValueError) as error:
-            if (
-                not only_rank_0
-                or self._ranks.size == 1
-                or isinstance(error, torch.OutOfMemoryError)
-            ):
-                raise
-            previous.restore()
-            warn(
-                "the ranks that hold the rest of the shared model are gone, so this site's own "
-                f"weights take its place: {error}"
-            )
-            return previous, self.state.samples
+            yield
+        finally:
+            self.call(SiteModel._swap_weights)
 
-    @torch.no_grad()
-    def restore(self, previous: Snapshot) -> None:
-        _shards.reshard(self._model)
-        previous.restore()
+    def call(self, method: Callable[..., Result], *arguments: object, **local: object) -> Result:
+        """Call a method on all ranks. Only rank 0 receives the `local` arguments."""
+        begin_s = time.monotonic()
+        result = self._leader.call(self, method, *arguments, **local)
+        self.busy_s += time.monotonic() - begin_s
+        return result
 
-    def _view(self, tensors: Tensors, ranks: Ranks | None) -> FlatView:
-        return FlatView(self._padding.insert(tensors).values(), ranks)
+    def _declare_weights(self) -> None:
+        """Tell the session the precision of the weights, which master weights may have changed."""
+        weights = self._replica.weights()
+        dtypes = [tensor.dtype for tensor in weights.values()]
+        if self._session is not None and dtypes != self._dtypes:
+            self._dtypes = dtypes
+            padded = self._padding.insert(weights)
+            _declare(self._session, Role.PARAMETERS, padded, is_rounded=self._state is None)
 
-    @property
-    def _gradient(self) -> torch.Tensor:
-        assert isinstance(self.state, HostState) and self.state.gradient is not None
-        return self.state.gradient
+    # The following methods run on all ranks.
 
-    def _statistics_with_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        return [
-            (tensor, self.statistics[role][name])
-            for role, tensors in self._replica.statistics().items()
-            for name, tensor in tensors.items()
-        ]
+    def _read(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
+        if role == Role.PARAMETERS and self._state is not None:
+            self._state.read(span, values)
+        else:
+            _gather(self._view(role), span, values)
 
-    def _load_statistics(self, ranks: Ranks | None) -> None:
-        if pairs := self._statistics_with_copies():
-            tensors, copies = zip(*pairs)
-            view = FlatView(tensors, ranks)
-            view.write(view.span, 0, torch.cat([copy.flatten() for copy in copies]))
+    def _write(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
+        if role == Role.PARAMETERS and self._state is not None:
+            self._state.write(span, values)
+        else:
+            _scatter(values, span, self._view(role))
+
+    def _run_pass(self, kind: PassKind, update: Update) -> torch.Tensor | None:
+        assert self._state is not None
+        return self._state.run(kind, update, self._view(Role.PARAMETERS))
+
+    def _checksum(self, span: range) -> int:
+        assert self._state is not None
+        return self._state.checksum(span)
+
+    def _reset(self) -> None:
+        if self._state is None:
+            self._write_shared(self._view(Role.PARAMETERS))
+        else:
+            self._state.reset(self._view(Role.PARAMETERS))
+
+    def _write_shared(self, view: FlatView) -> None:
+        if self._state is None:
+            _scatter(self._copy if self._ranks.rank == 0 else None, view.span, view)
+        else:
+            self._state.load_shared(view)
+
+    def _swap_weights(self) -> None:
+        if self._own is not None:
+            self._release_views()
+            current = self._snapshot()
+            self._own.restore()
+            self._own = current
+
+    def _snapshot(self) -> Snapshot:
+        _shards.reshard(self._replica.module)
+        return Snapshot(list(self._replica.parameters.values()), self._ranks)
+
+    def _view(self, role: Role) -> FlatView:
+        if not self._views:
+            _shards.reshard(self._replica.module)
+            self._replica.check_parameters()
+            self._replica.repair_statistics()
+        if role in self._views:
+            return self._views[role]
+        if role == Role.PARAMETERS:
+            view = self._flatten(self._replica.weights())
+        elif role == Role.GRADIENTS:
+            view = self._flatten(self._replica.gradients())
+        else:
+            view = FlatView(self._replica.statistics()[role].values(), self._ranks)
+        self._views[role] = view
+        return view
+
+    def _release_views(self) -> None:
+        if Role.PARAMETERS in self._views:
+            self._replica.update_parameters()
+        self._views.clear()
+
+    def _flatten(self, tensors: Tensors) -> FlatView:
+        return FlatView(self._padding.insert(tensors).values(), self._ranks)
 
 
-def _to_host(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+class _Storage:
+    """Implements `tacit_storage`."""
+
+    def __init__(self, model: SiteModel) -> None:
+        self._model = model
+
+    def read(self, source: Pointer[Range], buffer: Pointer[Buffer]) -> None:
+        self._copy(SiteModel._read, source[0], buffer[0])
+
+    def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
+        self._copy(SiteModel._write, target[0], buffer[0])
+
+    def synchronize(self) -> None:
+        if self._model.device.type == "cuda":
+            torch.cuda.current_stream(self._model.device).synchronize()
+
+    def _copy(self, method: Callable[..., None], place: Range, buffer: Buffer) -> None:
+        span = range(place.first, place.first + buffer.size)
+        self._model.call(method, Role(place.role), span, values=_staging.host_tensor(buffer))
+
+
+class _PassStorage(_Storage):
+    """Implements `tacit_storage` for a method with lookahead."""
+
+    def run_pass(self, pointer: Pointer[Pass]) -> None:
+        source = pointer[0]
+        sums = self._model.call(SiteModel._run_pass, PassKind(source.kind), Update.view_of(source))
+        self._model.step = source.model_step
+        if sums is not None:
+            source.squared_norm = float(sums[0])
+            ctypes.memmove(source.samples, sums[1:].data_ptr(), sums[1:].nbytes)
+
+    def checksum(self, first: int, size: int, result: Pointer[ctypes.c_ulonglong]) -> None:
+        result[0] = self._model.call(SiteModel._checksum, range(first, first + size))
+
+
+def _declare(session: Session, role: Role, tensors: Tensors, is_rounded: bool = False) -> None:
+    """Bind only the tensors' shapes and, if the session must allow for rounding, their types."""
+    declared = [
+        _arrays.make_tensor(name, one.shape, str(one.dtype) if is_rounded else "float32", address=1)
+        for name, one in tensors.items()
+    ]
+    session._bind_tensors(role, declared, 0)
+
+
+def _gather(view: FlatView, whole: range, vector: torch.Tensor | None) -> None:
+    """Copy a range of tensors to a vector in the host memory of rank 0."""
+    for span in pieces(whole):
+        values = view.read(span, 0, may_alias=True)
+        if values is not None and vector is not None:
+            _staging.copy(part(vector, whole, span), values)
+
+
+def _scatter(vector: torch.Tensor | None, whole: range, view: FlatView) -> None:
+    """Invert `_gather`."""
+    for span in pieces(whole):
+        view.write(span, 0, None if vector is None else part(vector, whole, span))
 
 
 def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:

@@ -45,11 +45,11 @@ class Options:
         per: What forms a site: each "host", each "process", or the whole "launch". Default:
             TACIT_SITE_PER, or else the launch if it has `name` or `join`, or else each host, or
             each mesh of a sharded model.
-        backend: Makes each process of the launch a site in lockstep, with reproducible results:
+        backend: Makes each process of the launch a site, with reproducible results:
             "torch" for torch.distributed, "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)".
             Default: TACIT_BACKEND.
         batch: Whether independent sites "divide" the script's batch, do so only in whole
-            micro-batches ("keep-micro-batch"), or each take a whole batch and fewer steps ("grow").
+            micro-batches ("keep-micro-batch"), or each take a whole batch ("grow").
             Default: TACIT_BATCH, or "divide".
         part_multiple: The size of a site's part of a micro-batch is a multiple of this. Default:
             TACIT_PART_MULTIPLE, or else parts are even, as mixup requires, if the micro-batch is
@@ -58,12 +58,10 @@ class Options:
         timeout_s: The time for which training may pause, or the site may look for its job, before
             that is an error. It does not run during a transfer of at least 10 kB/s.
         heartbeat_timeout_s: The time after which an unreachable site is dropped.
-        stall_timeout_s: The time after which a site that blocks the others is dropped. A site also
-            pauses once it has trained for this long while a round was pending.
+        stall_timeout_s: The time for which a site may keep the others waiting, for example while
+            it evaluates alone. It is then dropped, and rejoins at its next step.
         streams: The number of TCP connections to each site.
         guard: Whether to discard non-finite and outsized updates.
-        lockstep: Whether all sites take the same steps and wait for each round, even if the method
-            does not require it.
         state_location: Where "auto" keeps its state and compresses updates: on the model's
             "device", which is the default for an accelerator, or on the "host". With other methods
             or a `backend`, the state is on the host.
@@ -93,7 +91,6 @@ class Options:
     stall_timeout_s: float = 60
     streams: int = 1
     guard: bool = True
-    lockstep: bool = False
     state_location: Literal["host", "device"] | None = None
     max_norm: float = 0
     master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None

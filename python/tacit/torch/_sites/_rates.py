@@ -10,7 +10,7 @@ import torch
 from ..._errors import ConfigError, warn
 from .._replica._deepspeed import ZeroOptimizer
 from .._replica._replica import largest_lr
-from ._reports import Reference, Schedule
+from ._status import Reference, Schedule
 
 _TOLERANCE = 1.02  # the ratio of two sites' rates at the same step
 _LOOSE_TOLERANCE = 2  # the same, if the other site's rate is from an earlier step

@@ -1,168 +1,167 @@
-"""The part of the sites' status reports that describes their scripts' data and schedules."""
+"""Compares the sites' scripts through their status reports."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+import json
+import zlib
+from collections.abc import Callable
+from typing import Any
 
 from ..._errors import warn
 from ._random import Order
+from ._status import Peer, Proposal, Reference, Report, State, Status
 
-Status = Mapping[str, Any]
-
-
-class Schedule(NamedTuple):
-    """The state of a script's schedule at one of the job's steps."""
-
-    step: int
-    lrs: Sequence[float]  # the largest of each optimizer; empty before the first step
-    counters: Sequence[int]  # the `last_epoch` of each scheduler
-    ticks: Sequence[int]  # by which the script advances each in every step, or 0
-    since_step: int  # from which the site has missed no step
-    is_matching: bool  # whether these are known to be the job's rates
-    batch_size: int  # the samples of a step, which may differ between sites with whole batches
-
-    def in_steps_of(self, batch_size: int) -> "Schedule":
-        if batch_size == self.batch_size:
-            return self
-        return self._replace(
-            step=self.step * self.batch_size // batch_size,
-            counters=(),
-            since_step=self.since_step * self.batch_size // batch_size,
-            batch_size=batch_size,
-        )
-
-
-class Reference(NamedTuple):
-    """The site whose learning rates are the job's."""
-
-    name: str
-    schedule: Schedule
-
-
-class Epoch(NamedTuple):
-    """Identifies the order of a site's current epoch."""
-
-    number: int
-    steps: int
-    fingerprint: int
+_KEPT_PROPOSALS = 6
+_MAX_COMMON_BATCHES = 3
 
 
 class Reports:
     """What this site publishes about its script, and concludes from the other sites' reports.
 
-    The session's thread calls `compose`, and the training thread everything else.
-
     Attributes:
-        schedule: This site's schedule.
-        epoch: This site's current epoch, if its order is known.
-        stands_by: Whether the other sites should continue without regard to this one.
-        wanted_epoch: The script's first epoch, while this site waits for the job's order.
+        own: This site's report.
     """
 
     def __init__(self) -> None:
+        self.own = Report()
         self._share_order: Callable[[int], Order] | None = None
         self._reference: Reference | None = None
-        self._has_warned = False
-        self.schedule: Schedule | None = None
-        self.epoch: Epoch | None = None
-        self.stands_by = False
-        self.wanted_epoch: int | None = None
+        self._warned_of: set[str] = set()
 
-    def compose(self, status: Status) -> tuple[dict[str, Any], list[object]]:
-        """Return this site's report, and a value that changes when it should be sent at once."""
-        schedule = self.schedule
-        answer = self._answer(status)
-        report = {
-            "schedule": schedule,
-            "epoch": self.epoch,
-            "stands_by": self.stands_by or None,
-            "has_order": self._share_order is not None,
-            "wanted_epoch": self.wanted_epoch,
-            "order": answer,
-        }
-        report = {key: value for key, value in report.items() if value is not None}
-        revision: list[object] = [len(report), answer and answer[0], schedule and len(schedule.lrs)]
-        return report, revision
+    def compose(self, status: Status) -> str:
+        """Return this site's report, with any answers to the other sites."""
+        own = self.own
+        own.order = self._answer(status)
+        last_calls = [call for site in status.others for call in site.report.proposals[-1:]]
+        urgent = (
+            own.state,
+            [site.rank for site in status.others],
+            own.has_order,
+            own.wanted_epoch,
+            own.order and own.order[0],
+            own.schedule and len(own.schedule.lrs),
+            own.proposals,
+            [call for call in last_calls if call.step < own.step and not self._has_made(call)],
+        )
+        own.revision = zlib.crc32(repr(urgent).encode())
+        return own.to_json()
 
     def offer_order(self, share: Callable[[int], Order]) -> None:
         """Answer the requests of sites that join from now on."""
         self._share_order = share
-        self.wanted_epoch = None
+        self.own.has_order = True
+        self.own.wanted_epoch = None
 
     def find_order(self, status: Status) -> Order | None:
         """Return another site's answer to this one's request."""
-        for site in other_sites(status):
-            epoch, order = script_of(site).get("order", (None, None))
-            if order and epoch == self.wanted_epoch:
-                return Order.from_json(order)
+        for site in status.others:
+            if site.report.order and site.report.order[0] == self.own.wanted_epoch:
+                return Order.from_json(site.report.order[1])
         return None
 
-    def reference(self, status: Status, batch_size: int) -> Reference | None:
+    def awaits_order(self, status: Status) -> bool:
+        """Return whether another site has the job's order, or is going to define it."""
+
+        def may_provide(site: Peer) -> bool:
+            if site.report.has_order or not site.report.revision:
+                return True
+            is_starting = not site.report.steps and site.report.state != State.FINISHED
+            return is_starting and site.rank < status.rank
+
+        return self.find_order(status) is None and any(map(may_provide, status.others))
+
+    def propose(self, name: str, value: Any) -> None:
+        own = self.own
+        earlier = [one.ordinal for one in own.proposals if (one.step, one.name) == (own.step, name)]
+        proposal = Proposal(own.step, name, max(earlier, default=0) + 1, json.dumps(value))
+        own.proposals = [*own.proposals, proposal][-_KEPT_PROPOSALS:]
+
+    def awaits_proposals(self, status: Status) -> bool:
+        """Return whether another site may still make this one's latest call."""
+        own = self.own.proposals[-1]
+
+        def may_follow(report: Report) -> bool:
+            if report.step > own.step or report.state in (State.LEAVING, State.FINISHED):
+                return False
+            calls = [call for call in report.proposals if call.step == own.step]
+            return not any(map(own.matches, calls)) and all(map(self._has_made, calls[-1:]))
+
+        return any(may_follow(site.report) for site in status.others)
+
+    def agreed_value(self, status: Status) -> Any:
+        """Return the coordinator's value for the latest call, or else that of the lowest rank."""
+        own = self.own.proposals[-1]
+        values = {status.rank: own.value}
+        for site in status.others:
+            for proposal in filter(own.matches, site.report.proposals):
+                values[site.rank] = proposal.value
+        return json.loads(values.get(status.coordinator, values[min(values)]))
+
+    def reference(self, status: Status) -> Reference | None:
         """Return the site that has followed the job's schedule longest, unless it is this one."""
-        others = other_sites(status)
         candidates = {
-            site["rank"]: Reference(
-                site["name"], Schedule(*script_of(site)["schedule"]).in_steps_of(batch_size)
-            )
-            for site in others
-            if "schedule" in script_of(site)
+            site.rank: Reference(site.name, site.report.schedule)
+            for site in status.others
+            if site.report.schedule
         }
         schedules = {rank: candidate.schedule for rank, candidate in candidates.items()}
-        if self.schedule:
-            schedules[status.get("rank")] = self.schedule
+        if self.own.schedule:
+            schedules[status.rank] = self.own.schedule
         seniority = [(one.since_step, rank) for rank, one in schedules.items() if one.is_matching]
         if seniority:
             self._reference = candidates.get(min(seniority)[-1])
-        elif all(map(script_of, others)):  # otherwise the reports have yet to arrive
+        elif all(site.report.revision for site in status.others):  # all reports have arrived
             self._reference = None
         return self._reference
 
-    def check_order(self, status: Status) -> None:
-        """Warn once if another site draws an epoch of the same length in another order."""
-        own = self.epoch
-        for site in other_sites(status):
-            if own is None or self._has_warned or "epoch" not in script_of(site):
-                continue
-            other = Epoch(*script_of(site)["epoch"])
-            if other != own and other._replace(fingerprint=own.fingerprint) == own:
-                self._has_warned = True
-                warn(
-                    f"this site and site {site['name']} shuffle differently. If they have the same "
-                    "data, each epoch repeats some samples and omits others; seed the sampler "
-                    "equally on all sites, and restore its state when you resume"
-                )
+    def check(self, status: Status) -> None:
+        """Warn once of each kind of mismatch between the sites."""
+        problems = {text: text for text in status.other_jobs.values()}
+        for site in status.others:
+            problems |= _mismatches(self.own, site.report, site.name)
+        for topic in problems.keys() - self._warned_of:
+            self._warned_of.add(topic)
+            warn(problems[topic])
+
+    def _has_made(self, call: Proposal) -> bool:
+        return any(map(call.matches, self.own.proposals))
 
     def _answer(self, status: Status) -> tuple[int, dict[str, Any]] | None:
         """Return the order for the first request, unless a site of lower rank answers it."""
-        others = other_sites(status)
-        requests = [script_of(site)["wanted_epoch"] for site in others if wants_order(site)]
-        if not requests or self._share_order is None:
+        if self._share_order is None:
             return None
-        if any(script_of(one).get("has_order") and one["rank"] < status["rank"] for one in others):
+        if any(site.report.has_order and site.rank < status.rank for site in status.others):
             return None
-        return requests[0], self._share_order(requests[0]).to_json()
+        for site in status.others:
+            epoch = site.report.wanted_epoch
+            if epoch is not None:
+                return epoch, self._share_order(epoch).to_json()
+        return None
 
 
-def expects_order(status: Status) -> bool:
-    """Return whether another site has the job's order, or is going to define it."""
-
-    def may_provide(site: Mapping[str, Any]) -> bool:
-        if script_of(site).get("has_order", True):  # or it has not reported yet
-            return True
-        is_starting = not site["report"]["steps"] and site["report"]["state"] != "finished"
-        return is_starting and bool(site["rank"] < status["rank"])
-
-    return any(map(may_provide, other_sites(status)))
-
-
-def wants_order(site: Mapping[str, Any]) -> bool:
-    return "wanted_epoch" in script_of(site)
-
-
-def script_of(site: Mapping[str, Any]) -> Mapping[str, Any]:
-    report: Mapping[str, Any] = site.get("report", {}).get("script", {})
-    return report
-
-
-def other_sites(status: Status) -> list[Any]:
-    sites = status.get("sites", ())
-    return [site for site in sites if site["is_member"] and site["rank"] != status["rank"]]
+def _mismatches(own: Report, other: Report, name: str) -> dict[str, str]:
+    """Return warnings by topic."""
+    warnings = {}
+    if other.buffers not in ("", own.buffers):
+        warnings["buffers"] = (
+            f"the model's buffers differ from those of site {name}, and only running statistics "
+            "are synchronized; if buffers are random, create the model with the same seed on all "
+            "sites"
+        )
+    if sum(own.batches.count(batch) == 1 for batch in other.batches) > _MAX_COMMON_BATCHES:
+        warnings["batches"] = (
+            f"this site and site {name} train on the same batches, which wastes most of their "
+            "work; call site.shard(loader), or give each site its own data or random seed"
+        )
+    if len({own.planned_steps, other.planned_steps} - {0}) > 1:
+        warnings["length"] = (
+            f"this site stops at step {own.planned_steps}, but site {name} at step "
+            f"{other.planned_steps}, so their learning rate schedules differ; use the same number "
+            "of steps on all sites"
+        )
+    if own.epoch and other.epoch and own.epoch != other.epoch:
+        if own.epoch == other.epoch._replace(fingerprint=own.epoch.fingerprint):
+            warnings["order"] = (
+                f"this site and site {name} shuffle differently. If they have the same data, each "
+                "epoch repeats some samples and omits others; seed the sampler equally on all "
+                "sites, and restore its state when you resume"
+            )
+    return warnings

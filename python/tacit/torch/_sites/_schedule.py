@@ -3,14 +3,14 @@
 from typing import Any
 
 from ._data import Data
-from ._driver import Driver, Script
+from ._driver import Driver
+from ._job import Script
 from ._launch import once_per_step
 from ._rates import LearningRates, set_largest_lr
-from ._reports import Schedule
 from ._schedulers import Schedulers
+from ._status import Schedule
 
-_SLACK_STEPS = 2  # a site may lose some steps to overflows
-_GROWN_SLACK = 0.1  # of the run; sites with whole batches count each other's steps late
+_SLACK_STEPS = 2  # a script may not call its scheduler after an overflow
 
 
 class ScheduleKeeper:
@@ -50,9 +50,6 @@ class ScheduleKeeper:
         self._schedulers.end_step(self._step, self._data.epoch)
         self._notice_skip()
 
-    def cancel_step(self) -> None:
-        self._rates.restore()
-
     def remove(self) -> None:
         self._rates.restore()
         for hook in self._hooks:
@@ -60,7 +57,7 @@ class ScheduleKeeper:
 
     @property
     def _step(self) -> int:
-        step = self._driver.progress.samples // self._driver.batch_size
+        step = self._driver.progress.step
         return min(step, self._script.steps or step)
 
     def _before_step(self, optimizer: Any, *_: object) -> None:
@@ -70,16 +67,11 @@ class ScheduleKeeper:
             self.start()
             reference = self._driver.progress.reference
             if reference or not self._data.is_outdated:  # otherwise the last correction remains
-                self._rates.compare(self._step, reference, self._slack())
+                self._rates.compare(self._step, reference, _SLACK_STEPS)
             if self._data.is_outdated:
                 self._rates.invalidate()
             self._publish()
         self._rates.correct(optimizer)
-
-    def _slack(self) -> int:
-        if self._data.selection or self._script.launch.is_divided:
-            return _SLACK_STEPS
-        return _SLACK_STEPS + int(_GROWN_SLACK * (self._script.steps or self._step))
 
     def _notice_skip(self) -> None:
         progress = self._driver.progress
@@ -95,12 +87,11 @@ class ScheduleKeeper:
                 set_largest_lr(optimizer, lr)  # the site may have missed a reduction
 
     def _publish(self) -> None:
-        self._driver.reports.schedule = Schedule(
+        self._driver.reports.own.schedule = Schedule(
             step=self._schedulers.step,
             lrs=self._rates.latest,
             counters=self._schedulers.counters,
             ticks=self._schedulers.ticks,
             since_step=self._since_step,
             is_matching=self._rates.is_matching,
-            batch_size=self._driver.batch_size,
         )

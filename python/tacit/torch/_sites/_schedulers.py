@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, ReduceLROnPlateau
 from .._replica import _deepspeed
 from .._replica._replica import largest_lr
 from ._rates import set_largest_lr
-from ._reports import Schedule
+from ._status import Schedule
 
 _REWINDABLE = (LambdaLR, OneCycleLR)  # functions of the step alone
 

@@ -29,13 +29,12 @@ from .._replica._replica import Replica
 from .._replica._shards import uncopied
 from ._bookmark import Bookmark, find_bookmark, save_with_optimizer
 from ._data import Data
-from ._direct import DirectDriver
-from ._driver import Driver, Script
-from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step, require_scaler
+from ._driver import Driver
+from ._job import Script
+from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step
 from ._options import parse_options
 from ._schedule import ScheduleKeeper
 from ._schedulers import AgreedPlateau, Schedulers
-from ._threaded import ThreadedDriver
 
 _Value = TypeVar("_Value")
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
@@ -55,7 +54,7 @@ class Site:
     ```
 
     A site is an ordinary job: one process, or all ranks of the default process group, with
-    DistributedDataParallel or `fully_shard`. Sites train at their own speeds, and may join, fail
+    DistributedDataParallel or `fully_shard`. Every site takes every step. Sites may join, fail
     and return at any time. All ranks of a site must call the constructor and each method together.
     Create the site after loading any checkpoint. The constructor returns once the site has the
     job's model.
@@ -73,16 +72,13 @@ class Site:
             speed of the network.
         batch_size: The samples that one rank of the unmodified script processes per optimizer step,
             in all micro-batches.
-        steps: The steps of the unmodified script. The job is `finished` once all sites together
-            have processed as many samples. The last step waits for the final model, and any later
-            step is undone.
+        steps: The steps of the unmodified script. The last one waits for the final model, and the
+            job is then `finished`. Any later step is undone.
         scheduler: The script's learning rate scheduler, or a list of several. The script keeps
             calling it. If it does so in every step, the site makes the calls of any steps that it
             has missed. A ReduceLROnPlateau makes the same decisions on all sites; see `agree`.
         state: The result of `state_dict` for the weights that the model has loaded. A job continues
             from the most advanced model of any of its sites.
-        scaler: The script's GradScaler. Under one launcher, a step that it would skip is taken
-            without gradients instead.
         options: The fields of `tacit.torch.Options`.
 
     Raises:
@@ -106,7 +102,6 @@ class Site:
         steps: int | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         state: Mapping[str, Any] | None = None,
-        scaler: torch.amp.GradScaler | None = None,
         **options: Any,
     ) -> None:
         optimizers = _as_list(optimizer)
@@ -125,7 +120,8 @@ class Site:
         self._options = parse_options(options)
         self._replica = Replica(model, plain_optimizers(optimizers), self._options.master_weights)
         self._launch = Launch(self._replica.module, self._options)
-        self._ranks, self._steps = self._launch.ranks, steps
+        self._ranks = self._launch.ranks
+        self._steps = steps
         self._needs_loss = MethodFlag.LOSS in method_flags(method)
         self._uses_loss = self._needs_loss or bool(
             self._options.output_dir or self._options.log_every
@@ -152,11 +148,8 @@ class Site:
             state or {"samples": 0},
             self._options,
         )
-        self._driver: Driver = (
-            DirectDriver(script) if self._launch.has_backend else ThreadedDriver(script)
-        )
-        scaler = scaler or getattr(optimizers[-1], "scaler", None)  # of Accelerate's wrapper
-        self._check_optimizers(scaler)
+        self._driver = Driver(script)
+        self._check_optimizers()
         atexit.register(self._at_exit)
         with self._communicating():
             self._driver.start()
@@ -168,7 +161,7 @@ class Site:
             )
             self._schedule = ScheduleKeeper(script, self._driver, self._data, self._schedulers)
             self._hooks += [self._data, self._schedule]
-            self._install_hooks(model, scaler)
+            self._install_hooks(model)
             self._finish_if_due()
         # Empty after the first step.
         self._unstepped = self._replica.local_checksums(with_statistics=False)
@@ -177,24 +170,23 @@ class Site:
     @property
     def rank(self) -> int:
         """This process's rank in its launch. Use it to choose the process that saves and prints."""
-        return self._driver.progress.share.rank
+        return self._driver.turn.rank if self._launch.has_backend else self._launch.world.rank
 
     @property
     def session(self) -> Session | None:
         """With a `backend`, the underlying session, which provides `stats` and `request_leave`."""
-        return self._driver.session if isinstance(self._driver, DirectDriver) else None
+        return self._driver.backend_session
 
     @property
     def samples(self) -> int:
-        """The samples that all sites together have processed, as far as this site knows."""
+        """The samples that the unmodified script would have processed in the job's steps."""
         return self._driver.progress.samples
 
     @property
     def step(self) -> int:
         """The job's completed steps. Use it as the loop's counter.
 
-        If the sites divide the batch, it skips only the steps that this site has missed. Otherwise
-        it also counts the other sites' steps, and may skip any value but `steps`.
+        It skips only the steps that the job has taken while this site was absent.
 
         A sharded loader leaves out missed steps itself, so they count only once the script has
         begun to iterate over it.
@@ -286,8 +278,8 @@ class Site:
         """Return one site's value on all sites, so that they make the same decision.
 
         Use it to stop early, for example. It waits for the other sites to reach this step.
-        Independent sites that do not divide the batch each get their own value, as do those of a
-        finished job. Otherwise the value is that of the site that has trained longest.
+        The value is that of the job's oldest site. After the job has finished, each site gets its
+        own.
 
         Args:
             value: A number, or another small value that JSON can represent.
@@ -295,12 +287,12 @@ class Site:
         """
         if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
             raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
-        if self.finished and self._data.selection and len(self.sites) > 1 and self.rank == 0:
+        if self.finished and not self._launch.is_divided and len(self.sites) > 1 and self.rank == 0:
             inform(f"the job has finished with one model, and each site now keeps its own {name}")
         with self._communicating():
             if self._launch.is_divided:
                 return cast(_Value, self._launch.world.broadcast(value))
-            return cast(_Value, self._driver.gather(name, value)[0])
+            return cast(_Value, self._driver.agree(name, value))
 
     def stats(self) -> dict[str, float]:
         """Return the job's throughput and plan, each site's share, and this site's costs.
@@ -311,41 +303,20 @@ class Site:
         return self._driver.stats()
 
     @contextlib.contextmanager
-    def shared_model(self, only_rank_0: bool = False, synchronize: bool = False) -> Iterator[None]:
+    def shared_model(self) -> Iterator[None]:
         """Load the shared model for the duration of the block, to evaluate or save it.
 
-        The other sites keep training. Running statistics, such as those of batch normalization,
-        remain this site's own. After an error or `close`, the block has the last shared model that
-        this site has received.
-
-        Args:
-            only_rank_0: Replace only rank 0's parameters, so that the others need not call this.
-                Not with shards or a backend.
-            synchronize: If the sites divide the batch, wait until all have reached this step, so
-                that the block has the same weights on each. Use it for the best checkpoint, or to
-                update an exponential moving average.
+        All sites have the same parameters after the same step. Running statistics, such as those of
+        batch normalization, remain this site's own. After an error or `close`, the block has the
+        last shared model that this site has received.
         """
-        if only_rank_0 and synchronize:
-            raise ConfigError(
-                "all ranks must call shared_model(synchronize=True), without only_rank_0"
-            )
-        if only_rank_0 and self._needs_all_ranks():
-            raise ConfigError(
-                "with a sharded model or a backend, all ranks must call shared_model(), without "
-                "only_rank_0"
-            )
-        if self.holds_shared_model or (only_rank_0 and self._ranks.rank > 0):
+        if self.holds_shared_model:
             yield
             return
         with self._communicating():
             self._check_stepped()
-            self._shared_samples = self._driver.load_shared_model(only_rank_0)
-            while (
-                synchronize
-                and len(set(self._driver.gather("shared model", self._shared_samples))) > 1
-            ):
-                self._driver.load_own_model(0)
-                self._shared_samples = self._driver.load_shared_model(False)
+            self._driver.model.load_shared()
+            self._shared_samples = self._driver.shared_samples
         try:
             yield
         except BaseException:
@@ -357,13 +328,11 @@ class Site:
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save with the model.
 
-        Call it within `shared_model`, or after `end`. Any rank may call this alone.
+        Any rank may call this alone. Outside of `shared_model`, the model has this site's own
+        weights, which are usually a little worse.
 
         With a `backend`, it includes the method's state, so that training resumes bitwise
         identically if each rank loads its own.
-
-        Raises:
-            tacit.Error: The model holds this site's own weights, from which a job cannot resume.
         """
         return self._progress_dict() | self._driver.state_dict()
 
@@ -384,7 +353,7 @@ class Site:
             )
         if self.finished:  # another optimizer may have stepped since
             before = self._replica.local_checksums() if self._ranks.rank == 0 else None
-            self._driver.load_final_model()
+            self._driver.model.load_final()
             if before is not None and self._replica.local_checksums() != before:
                 warn(
                     "the model was changed after the job had finished, which has been undone. "
@@ -394,11 +363,9 @@ class Site:
         else:
             with self._communicating():
                 self._check_stepped()
-                self._driver.reports.stands_by = self._data.may_have_run_out
-                self._driver.finish()
+                self._driver.finish(bool(self._data.selection) and not self._data.may_have_run_out)
         self._late_steps = 0
         self.close()
-        self._driver.close(has_ended=True)
         Site._leftovers += [self._ranks, self._launch.world]
 
     def close(self) -> None:
@@ -412,7 +379,7 @@ class Site:
             hook = functools.partial(_after_step_of_closed_site, weakref.ref(self))
             Site._leftovers.append(self._replica.optimizers[-1].register_step_post_hook(hook))
         Site._open.discard(self)
-        self._driver.close(has_ended=False)
+        self._driver.close()
 
     def __enter__(self) -> Site:
         """Return this object."""
@@ -424,23 +391,20 @@ class Site:
 
     @property
     def _job_step(self) -> int:
-        step = self.samples // self._driver.batch_size
+        step = self._driver.progress.step
         return min(step, self._steps or step)
 
-    def _needs_all_ranks(self) -> bool:
-        return (
-            self._replica.is_sharded
-            or self._replica.uses_zero
-            or (self.session is not None and self.session.active)
-        )
+    def _model_to_save(self, is_collective: bool) -> contextlib.AbstractContextManager[None]:
+        """Return `shared_model`, unless that needs other ranks which may not make this call."""
+        is_collective |= self._replica.is_sharded or self._replica.uses_zero
+        if is_collective or self._ranks.size == 1:
+            return self.shared_model()
+        return contextlib.nullcontext()
 
     def _progress_dict(self) -> dict[str, Any]:
-        if not self.holds_shared_model:
-            raise Error(
-                "call state_dict(), and save the model, within `with site.shared_model():` or "
-                "after site.end()"
-            )
-        samples = self.samples if self._shared_samples is None else self._shared_samples
+        samples = self._shared_samples
+        if samples is None:
+            samples = self._driver.shared_samples
         state = {
             "samples": samples,
             "is_final": self.finished,
@@ -457,7 +421,7 @@ class Site:
             self._schedulers.ticks,
         )
 
-    def _check_optimizers(self, scaler: Any) -> None:
+    def _check_optimizers(self) -> None:
         own = set(map(id, self._replica.parameters.values()))
         if any(
             id(parameter) in own
@@ -493,19 +457,12 @@ class Site:
                 "the optimizer uses the gradients of its master weights, but the method averages "
                 "or clips those of the model; use a method that only averages models"
             )
-        if len(self._replica.optimizers) > 1 and scaler is not None and scaler.is_enabled():
-            raise ConfigError(
-                "GradScaler unscales the gradients of several optimizers at different times; use "
-                "a method that only averages models, without max_norm"
-            )
 
-    def _install_hooks(self, model: torch.nn.Module, scaler: Any) -> None:
+    def _install_hooks(self, model: torch.nn.Module) -> None:
         replica = self._replica
-        if self._launch.is_divided:
-            if scaler is None:
-                self._hooks.append(uncopied(model.register_forward_pre_hook(require_scaler)))
-            self._hooks.append(EmptySteps(replica.optimizers, scaler, self._driver.in_lockstep))
-        else:
+        reads_gradients = self._driver.reads_gradients or self._options.max_norm > 0
+        self._hooks.append(EmptySteps(replica.optimizers, reads_gradients))
+        if not self._launch.is_divided:
             self._hooks.append(save_with_optimizer(replica.optimizers[0], self._bookmark))
         if self._launch.count > 1:
             self._hooks.append(
@@ -524,7 +481,7 @@ class Site:
                     "SyncBatchNorm communicates in every step; use BatchNorm, or give it a "
                     "process group within each site"
                 )
-        if self._driver.in_lockstep or self._options.max_norm:
+        if self._driver.precedes_optimizer or self._uses_loss or self._options.max_norm:
             self._hooks.append(
                 replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step))
             )
@@ -534,7 +491,7 @@ class Site:
                 for one in replica.optimizers[1:]
             ]
         self._hooks += [AgreedPlateau(one, self.agree) for one in self._schedulers.on_plateau]
-        self._fingerprint = _Fingerprint(self._driver.fingerprints)
+        self._fingerprint = _Fingerprint(None if self.session else self._driver.reports.own.batches)
         self._hooks += [
             replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),
             uncopied(model.register_forward_pre_hook(self._fingerprint, with_kwargs=True)),
@@ -566,8 +523,6 @@ class Site:
         self._shared_samples = None
         with self._communicating():
             self._driver.load_own_model(timeout_s)
-        # A round may have arrived.
-        self._unstepped = self._unstepped and self._replica.local_checksums(with_statistics=False)
 
     def _check_stepped(self) -> None:
         if (
@@ -604,11 +559,9 @@ class Site:
                 args[:1],
                 kwargs | {"closure": lambda: results.pop() if results else closure()},
             )
-        losses, self._losses = self._losses, []
-        # GradScaler sets these attributes of a fused optimizer. It does not step any other after an
-        # overflow.
-        if getattr(optimizer, "found_inf", None):
-            return args, kwargs
+        losses = self._losses
+        self._losses = []
+        # GradScaler leaves unscaling to a fused optimizer.
         if (scale := getattr(optimizer, "grad_scale", None)) is not None:
             optimizer.grad_scale = None  # type: ignore[attr-defined]
             for parameter in optimized_parameters(optimizer):
@@ -616,7 +569,7 @@ class Site:
                     parameter.grad.div_(scale.to(parameter.device))
         loss = self._mean_loss(losses)
         with self._communicating():
-            self._driver.begin_step(loss)
+            self._driver.before_step(loss)
         if self._options.max_norm > 0:
             torch.nn.utils.clip_grad_norm_(
                 self._replica.parameters.values(), self._options.max_norm
@@ -655,9 +608,6 @@ class Site:
         if self.finished:
             self._undo_late_step()
             return
-        if self._driver.in_lockstep and getattr(optimizer, "found_inf", None):
-            self._schedule.cancel_step()
-            return
         self._fingerprint.record()
         self._unstepped = []
         with self._communicating():
@@ -666,14 +616,13 @@ class Site:
 
     def _count_step(self) -> None:
         with self._communicating():
-            self._driver.reports.stands_by = self._data.is_outdated
-            self._driver.end_step()
+            self._driver.after_step()
             self._finish_if_due()
             self._data.after_step()
             self._schedule.after_step()
 
     def _undo_late_step(self) -> None:
-        self._driver.load_final_model()
+        self._driver.model.load_final()
         self._late_steps += 1
         if self._ranks.rank == 0 and str(self._late_steps).rstrip("0") == "1":  # 1, 10, 100, ...
             warn(

@@ -1,49 +1,76 @@
 """The figures that show a user whether the sites help."""
 
+import collections
+import statistics
+import time
 from collections.abc import Mapping
-from typing import Any
+
+from ._batches import Portion
+from ._status import Report, Status
+
+_TIMED_STEPS = 9
 
 
-def job_stats(
-    status: Mapping[str, Any], report: Mapping[str, Any], job_speed: float
-) -> dict[str, float]:
-    """Return `Site.stats` from the job's status and samples per second, and this site's report.
+class Statistics:
+    """Counts a site's work in its report.
 
-    The report is the site's latest.
+    Attributes:
+        plan: The latest plan of `auto`, as in `tacit_stats`.
     """
-    members = [site for site in status.get("sites", ()) if site["is_member"]]
-    own: Mapping[str, Any] = next((site for site in members if site["rank"] == status["rank"]), {})
-    reports = {site["name"]: report if site is own else site.get("report", {}) for site in members}
-    total = sum(one.get("samples", 0) for one in reports.values())
-    speeds = [
-        one["samples"] / one["computed_s"] for one in reports.values() if one.get("computed_s")
-    ]
-    stats = {
-        "sites": len(members),
-        "samples_per_s": job_speed,
-        "site_samples_per_s": max(speeds, default=0),
-        "waiting": report["waited_s"] / max(report["elapsed_s"], 0.1),
-        "sent_mb": own.get("sent_bytes", 0) / 1e6,
-        "received_mb": own.get("received_bytes", 0) / 1e6,
-    }
-    return stats | {
-        f"share/{name}": one.get("samples", 0) / total for name, one in reports.items() if total
-    }
 
+    def __init__(self, report: Report) -> None:
+        self._report = report
+        self._begin_s = 0.0  # of the first step
+        self._speeds: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
+        self._job_samples = 0
+        self._batches_per_step = 1  # of the script, on all sites together
+        self.plan: Mapping[str, float] = {}
 
-def plan_stats(
-    stats: Mapping[str, float], plan: Mapping[str, float], divides_batch: bool
-) -> dict[str, float]:
-    """Return the plan of `auto`, and the speedup that it predicts."""
-    if not (plan.get("bits") and stats["site_samples_per_s"]):
-        return {}
-    # This is the same estimate as in `tacit plan`.
-    sample_ratio = plan["step_ratio"] * (1 if divides_batch else stats["sites"] ** (1 / 3))
-    return {
-        "period": plan["period"],
-        "bits_per_parameter": plan["bits"],
-        "estimated_speedup": stats["samples_per_s"] / stats["site_samples_per_s"] / sample_ratio,
-    }
+    def count_step(self, step_s: float, batch_size: int, portion: Portion, sites: int) -> None:
+        report = self._report
+        if not report.steps:
+            self._begin_s = time.monotonic() - step_s
+        samples = max(1, round(batch_size * portion.fraction))
+        self._speeds.append(samples / max(step_s, 1e-9))
+        self._batches_per_step = 1 if portion.sites > 1 else sites
+        self._job_samples += self._batches_per_step * batch_size
+        report.steps += 1
+        report.samples += samples
+        report.samples_per_s = statistics.median(self._speeds)
+
+    def count_wait(self, seconds: float) -> None:
+        if self._report.steps:
+            self._report.waited_s += seconds
+            self._report.elapsed_s = time.monotonic() - self._begin_s
+
+    def collect(self, status: Status) -> dict[str, float]:
+        """Return `Site.stats`."""
+        own = status.own
+        reports = {site.name: site.report for site in status.others} | {own.name: self._report}
+        elapsed_s = self._report.elapsed_s or 1
+        speed = self._job_samples / elapsed_s
+        site_speed = max(report.samples_per_s for report in reports.values())
+        stats = {
+            "sites": len(reports),
+            "samples_per_s": speed,
+            "site_samples_per_s": site_speed,
+            "waiting": self._report.waited_s / elapsed_s,
+            "sent_mb": own.sent_bytes / 1e6,
+            "received_mb": own.received_bytes / 1e6,
+            "payload_mb": own.payload_bytes / 1e6,
+            "control_mb": own.control_bytes / 1e6,
+            "header_mb": own.header_bytes / 1e6,
+        }
+        # The other sites' reports are some steps old.
+        parts = {name: one.samples / one.steps for name, one in reports.items() if one.steps}
+        stats |= {f"share/{name}": parts[name] / sum(parts.values()) for name in sorted(parts)}
+        if self.plan.get("bits") and site_speed:
+            # This is the same estimate as in `tacit plan`.
+            sample_ratio = self.plan["step_ratio"] * self._batches_per_step ** (1 / 3)
+            stats["period"] = self.plan["period"]
+            stats["bits_per_parameter"] = self.plan["bits"]
+            stats["estimated_speedup"] = speed / site_speed / sample_ratio
+        return stats
 
 
 def summarize(stats: Mapping[str, float]) -> list[str]:
@@ -52,8 +79,8 @@ def summarize(stats: Mapping[str, float]) -> list[str]:
         f"{key.removeprefix('share/')}: {value:.0%}" for key, value in stats.items() if "/" in key
     )
     lines = [
-        f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}, "
-        f"since each site started). This site waited {stats['waiting']:.0%} of the time and sent "
+        f"measured: the job trained on {_rounded(stats['samples_per_s'])} samples/s ({shares}). "
+        f"This site waited {stats['waiting']:.0%} of the time and sent "
         f"{_rounded(stats['sent_mb'])} MB"
     ]
     if "estimated_speedup" in stats:

@@ -23,6 +23,7 @@ constexpr double max_step_growth = 1.02;  // per round, so that a series of slow
 // Synchronous training may seem this much slower, because a run cannot return to it.
 constexpr double synchronous_margin = 1.05;
 constexpr double typical_codec_s = 1.3e-9;  // per element, on a CPU core; a probe does not measure it
+constexpr double callback_overhead = 10;    // of a site's passes, which its script runs
 constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights for the rest
 
 using Replay = std::map<long, RoundPlan>;  // by first step
@@ -34,17 +35,17 @@ class AutoState final : public ScheduleState {
         replay_(std::move(replay)),
         nodes_(horizon.nodes),
         first_step_(horizon.first_step),
-        is_time_based_(horizon.is_time_based),
+        has_sites_(horizon.has_sites),
         wants_probe_(nodes_ > 1 && replay_.empty()),
-        may_average_gradients_(!is_time_based_) {
+        may_average_gradients_(!has_sites_) {
     limits_.nodes = nodes_;
-    limits_.may_block = !is_time_based_;
+    limits_.may_block = !has_sites_;
   }
 
   SyncAction at(long step) override {
     if (const auto next = replay_.upper_bound(first_step_ + step); next != replay_.begin())
       plan_ = std::prev(next)->second;
-    if (is_time_based_ && nodes_ == 1) return SyncAction::exact;
+    if (has_sites_ && nodes_ == 1) return SyncAction::exact;
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
     next_round_ = step + plan_.period;
@@ -97,13 +98,11 @@ class AutoState final : public ScheduleState {
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
     const bool is_first = codec_s_.min() == 0;
     is_first ? codec_s_.fill(codec_s) : codec_s_.add(codec_s);
-    if (times.overhead_s > 0) overhead_s_.add(times.overhead_s);
-    link_.overhead_s = overhead_s_.min();
     link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
-    if (!is_time_based_) separate_overhead(times.jitter_s);
+    separate_overhead((has_sites_ ? callback_overhead : 1) * times.jitter_s);
     if (shares_link) return plan_for_join(times.joining_bytes_per_s);
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
@@ -113,7 +112,7 @@ class AutoState final : public ScheduleState {
   }
 
   bool averages_next_gradient() const override {
-    return is_synchronous() && !wants_probe() && replay_.empty() && !is_time_based_;
+    return is_synchronous() && !wants_probe() && replay_.empty() && !has_sites_;
   }
   Forecast forecast() const override { return forecast_; }
   long period() const override { return plan_.period; }
@@ -139,7 +138,6 @@ class AutoState final : public ScheduleState {
     estimate_.serialize(archive);
     step_s_.serialize(archive, "step_s");
     codec_s_.serialize(archive, "codec_s");
-    if (is_time_based_) overhead_s_.serialize(archive, "overhead_s");
   }
 
  private:
@@ -172,7 +170,7 @@ class AutoState final : public ScheduleState {
   }
   void update_forecast() {
     forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_), std::nullopt};
-    if (!is_time_based_) return;
+    if (!has_sites_) return;
     constexpr double bucket_bytes = 25 << 20;
     LinkStats ddp = link_;
     ddp.gradient_buckets = std::ceil(sizeof(float) * link_.elements / bucket_bytes);
@@ -183,7 +181,7 @@ class AutoState final : public ScheduleState {
   const Replay replay_;
   const int nodes_;
   const long first_step_;
-  const bool is_time_based_;
+  const bool has_sites_;
   RoundPlan plan_;
   long next_round_ = 0;
   bool wants_probe_;
@@ -192,7 +190,7 @@ class AutoState final : public ScheduleState {
   Forecast forecast_;
   double ratio_ = 0;  // the reason for the plan
   LinkStats link_;
-  History step_s_, codec_s_, overhead_s_;
+  History step_s_, codec_s_;
   LinkEstimate estimate_;
 };
 

@@ -17,8 +17,6 @@ constexpr int max_fitted_nodes = 16;
 
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
-// Sites do not wait for a late round, so it must leave room for the offsets between the ends of their steps.
-constexpr double site_slack_steps = 0.45;
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
 // Leaves 16 values per octave, so that rounding errors of the clock do not change a plan.
@@ -97,18 +95,12 @@ double RoundPlanner::slowdown(const RoundPlan& plan) const {
   return step_ratio(plan) * (std::max(period_s, in_flight_s) + pause_s(plan.message)) / period_s;
 }
 
-double RoundPlanner::slack_s() const {
-  return limits_.may_block ? 0 : site_slack_steps * link_.step_s;
-}
-
 // Returns the shortest period that carries the smallest message.
 long RoundPlanner::shortest_period(MessagePlan message) const {
   message.bits = smallest_bits();
   const double bytes = sent_bytes(message);
   const double in_flight_s = message.overlaps ? link_.latency_s + bytes * link_.s_per_byte : 0;
-  const double steps =
-      std::max({in_flight_s / utilization, in_flight_s + slack_s(), bytes / limits_.max_bytes_per_s}) /
-      link_.step_s;
+  const double steps = std::max(in_flight_s / utilization, bytes / limits_.max_bytes_per_s) / link_.step_s;
   return static_cast<long>(
       std::min(std::max(1.0, std::ceil(steps)), static_cast<double>(limits_.max_period)));
 }
@@ -116,9 +108,7 @@ long RoundPlanner::shortest_period(MessagePlan message) const {
 double RoundPlanner::fitting_bits(const RoundPlan& plan) const {
   const double period_s = static_cast<double>(plan.period) * link_.step_s;
   const double carried =
-      plan.message.overlaps
-          ? (std::min(utilization * period_s, period_s - slack_s()) - link_.latency_s) / link_.s_per_byte
-          : infinity;
+      plan.message.overlaps ? (utilization * period_s - link_.latency_s) / link_.s_per_byte : infinity;
   const double bytes = std::min(carried, period_s * limits_.max_bytes_per_s);
   return 8 * (bytes / (limits_.nodes - 1) - scalar_bytes) / elements_per_peer(plan.message);
 }

@@ -37,7 +37,7 @@ struct PlanLimits {
   double max_bytes_per_s;  // sent by each node
   long max_period;
   int nodes = 1;
-  bool may_block = true;  // sites do not, because they train while they wait
+  bool may_block = true;  // sites do not, because each would wait for the slowest in every step
 };
 
 // Predicts the slowdown of a plan: its time to a loss, relative to synchronous training on an infinitely fast
@@ -67,7 +67,6 @@ class RoundPlanner {
   [[nodiscard]] double sent_bytes(const MessagePlan& message) const;
   // Returns the time for which a round stops training, if an overlapped one arrives in time.
   [[nodiscard]] double pause_s(const MessagePlan& message) const;
-  [[nodiscard]] double slack_s() const;
   [[nodiscard]] long shortest_period(MessagePlan message) const;
   [[nodiscard]] double fitting_bits(const RoundPlan& plan) const;
   [[nodiscard]] RoundPlan with_best_bits(RoundPlan plan) const;

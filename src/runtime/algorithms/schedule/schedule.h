@@ -25,8 +25,8 @@ struct Horizon {
   long steps = 0;            // length of the run
   long steps_per_epoch = 0;  // 0 if the task has no epochs
   int nodes = 1;
-  long first_step = 0;         // the run's step at which the schedule starts
-  bool is_time_based = false;  // steps have no gradients; see Method::is_time_based
+  long first_step = 0;     // the run's step at which the schedule starts
+  bool has_sites = false;  // see Method::connects_sites
 };
 
 // The properties of the link and of the work that determine which rounds are affordable.
@@ -38,7 +38,7 @@ struct LinkStats {
   double codec_s = 0;           // the part of a round's compression time that is independent of message size
   bool overlaps = false;        // rounds make progress while nodes compute
   bool is_first_step = false;   // `step_s` may include start-up work such as compilation
-  double overhead_s = 0;        // see RoundTimes
+  double overhead_s = 0;        // the part of a round's time that is independent of the model's size
   double gradient_buckets = 1;  // all but the last can be sent during the backward pass
 };
 
@@ -50,8 +50,6 @@ struct RoundTimes {
   double confirmed_s = 0;          // until its own were confirmed; a lower bound
   double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
-  // The longest pause of a site to exchange its model, whatever the message size; 0 if no site has trained.
-  double overhead_s = 0;
   double jitter_s = 0;             // the operating system may add this much to a time
   double joining_bytes_per_s = 0;  // at which a joining site can receive all nodes' messages; 0 without one
 };

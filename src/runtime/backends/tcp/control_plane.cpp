@@ -10,6 +10,12 @@ void ControlPlane::set_elastic(bool enabled) {
   controls_.back()->set_elastic(enabled);
 }
 
+void ControlPlane::defer_joins(bool defers) {
+  if (members_.has_pending_change()) return;
+  members_.set_admission(defers ? Membership::Admission::deferred : Membership::Admission::immediate);
+  if (!defers && coordinator_ != nullptr) coordinator_->admit_deferred();
+}
+
 void ControlPlane::use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank) {
   coordinator_ = nullptr;
   coordinator_rank_ = coordinator_rank;
@@ -67,7 +73,8 @@ void ControlPlane::follow(DialResult connection, bool joining) {
   if (members_.is_open()) {
     link.on_closed = [this, on_lost, joining, hello = connection.hello](const std::string& reason) {
       if (joining && members_.generation().number == 1) return on_lost(reason, -1);
-      reconnect(hello, loop_.now() + policy_.heartbeat_timeout_s, [on_lost, reason] { on_lost(reason, -1); });
+      reconnect(hello, loop_.now() + policy_.reconnect_timeout_s(),
+                [on_lost, reason] { on_lost(reason, -1); });
     };
   }
   use(make_client(loop_, members_, policy_, std::move(link)), coordinator);

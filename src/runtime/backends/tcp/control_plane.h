@@ -34,6 +34,8 @@ class ControlPlane {
   // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void accept(AuthenticatedPeer peer);
   void set_elastic(bool enabled);
+  // See Backend::defer_joins.
+  void defer_joins(bool defers);
   void set_has_model(bool has_model) { has_model_ = has_model; }  // thread-safe
   // Makes this process leave the job. If it is the coordinator, all members leave.
   void dissolve(const std::string& reason);

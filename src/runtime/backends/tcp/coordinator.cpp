@@ -29,6 +29,7 @@ struct Coordinator::RankState {
 
   std::unique_ptr<ControlChannel> channel;  // null if not connected, and for the coordinator itself
   int silent_ticks = 0;
+  Timer reconnect_timer;
   bool left = false;     // has sent a goodbye
   bool evicted = false;  // has been evicted
   // Has restarted and is not a member yet. `join_request` holds its request once received.
@@ -281,7 +282,13 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   if (members_.is_open() && is_recovering())
     state(rank).channel->send(MessageType::introduction, pack(response.all));
   state(rank).join_request = {part.round, part.kind, pack(joining_rank)};
-  continue_without({}, "");
+  if (members_.admission() == Membership::Admission::immediate) return continue_without({}, "");
+  members_.set_admission(Membership::Admission::requested);
+}
+
+void Coordinator::admit_deferred() {
+  if (std::ranges::any_of(ranks_, [](const auto& peer) { return peer->join_request.has_value(); }))
+    continue_without({}, "");
 }
 
 void Coordinator::on_message(int rank, MessageType type, std::string_view text) {
@@ -322,8 +329,8 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
   tacit::fail("it sent a message type reserved for the coordinator");
 }
 
-// A client that has not contributed yet may have timed out and will reconnect. A site may reconnect until its
-// heartbeats time out.
+// A client that has not contributed yet may have timed out and will reconnect. A site may always
+// reconnect, if it does so soon.
 void Coordinator::on_disconnect(int rank, const std::string& reason) {
   if (retired_) return drop(rank);
   RankState& peer = state(rank);
@@ -334,6 +341,11 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
     drop(rank);
   } else if (!peer.left && !peer.evicted && !(members_.is_open() && is_elastic() && !is_recovering())) {
     continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
+  } else if (peer.is_active()) {
+    peer.reconnect_timer = loop_.after(policy_.reconnect_timeout_s(), [this, rank, reason] {
+      if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
+        continue_without({rank}, disconnect_message(rank, reason));
+    });
   }
   finish_if_drained();
 }
@@ -536,7 +548,7 @@ void Coordinator::tick() {
     if (sends_digest) peer->channel->send(MessageType::digest, statuses);
   }
   check_heartbeats();
-  check_round_timeout();
+  if (!members_.is_open()) check_round_timeout();  // a site that holds up the others leaves by itself
 }
 
 // If all peers time out at once, the coordinator assumes that it is the one that was partitioned and exits,

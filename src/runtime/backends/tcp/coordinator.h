@@ -27,6 +27,8 @@ class Coordinator final : public ControlEndpoint {
   [[nodiscard]] bool is_for_next_job(const Hello& client) const;
   // Accepts an authenticated rank. Call on the event loop thread.
   void accept(AuthenticatedPeer peer);
+  // Admits the sites whose requests have been deferred. Call on the event loop thread.
+  void admit_deferred();
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger
   // members have reconnected or timed out.
   void take_over(const std::string& reason, double since_s);

@@ -87,7 +87,26 @@ Status Membership::local_status() const {
   Status status = entry(rank_).status;
   status.now += monotonic_seconds() - entry(rank_).reported_at_s;
   status.position = position_;
+  if (!is_open_) return status;
+  constexpr double recent_s = 0.5;
+  const bool is_waiting = monotonic_seconds() < waiting_at_s_ + recent_s;
+  status.activity = is_waiting ? ProcessActivity::waiting : ProcessActivity::computing;
   return status;
+}
+
+void Membership::note_waiting() {
+  const std::lock_guard lock(mutex_);
+  waiting_at_s_ = monotonic_seconds();
+}
+
+bool Membership::is_another_waiting() const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(started_.members, [this](int rank) {
+    const bool has_stayed =
+        std::ranges::count(newest_.members, rank) > 0 &&
+        !(change_pending_ && std::ranges::count(newest_.joined, rank, &RankInfo::rank) > 0);
+    return rank != rank_ && has_stayed && entry(rank).status.activity == ProcessActivity::waiting;
+  });
 }
 
 void Membership::record_status(int rank, const Status& status, double age_s) {
@@ -119,7 +138,7 @@ std::string Membership::describe_others() const {
   return text;
 }
 
-// Sites take the steps of a long period at their own pace, so their steps count as progress too.
+// A site may wait for the remaining steps of a slower one, so those count as progress too.
 double Membership::peer_bytes_transferred() const {
   const std::lock_guard lock(mutex_);
   double bytes = 0;
@@ -159,6 +178,11 @@ void Membership::record_departure(int rank) {
   for (std::vector<int>& voters : electorates_) std::erase(voters, rank);  // even if it is restarted
 }
 
+bool Membership::has_departed(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return entry(rank).has_departed;
+}
+
 void Membership::fail(const std::string& message, ErrorKind kind) {
   {
     const std::lock_guard lock(mutex_);
@@ -176,6 +200,7 @@ void Membership::set_generation(const Generation& next) {
     const Generation before = std::exchange(newest_, next);
     if (!next.members.empty()) electorates_.push_back(next.members);
     has_quorum_ = true;
+    admission_ = Admission::immediate;
     if (!change_pending_.exchange(true)) return;
     newest_.joined.insert(newest_.joined.begin(), before.joined.begin(), before.joined.end());
     newest_.reason = before.reason + "; " + next.reason;  // the node has not seen the previous change

@@ -53,6 +53,10 @@ class Membership {
   void publish(const Status& status);
   void publish(const Position& position);
   [[nodiscard]] Status local_status() const;
+  // Records that this rank is blocked. A site's status shows a wait only shortly after that.
+  void note_waiting();
+  // Returns whether another member that has the job's model is blocked.
+  [[nodiscard]] bool is_another_waiting() const;
   // Records a status that another rank reported `age_s` seconds ago.
   void record_status(int rank, const Status& status, double age_s);
   [[nodiscard]] StatusReport last_report(int rank) const;
@@ -81,6 +85,11 @@ class Membership {
   [[nodiscard]] bool is_majority(const std::vector<int>& ranks) const;
   // Records that a rank's current process has left the job and cannot continue it with other ranks.
   void record_departure(int rank);
+  [[nodiscard]] bool has_departed(int rank) const;
+  // See Backend::defer_joins. Only the event loop thread may change this.
+  enum class Admission : unsigned char { immediate, deferred, requested };
+  [[nodiscard]] Admission admission() const { return admission_; }
+  void set_admission(Admission admission) { admission_ = admission; }
   // False while the coordinator is known to be waiting for a quorum.
   [[nodiscard]] bool has_quorum() const { return has_quorum_; }
   void set_has_quorum(bool has_quorum) { has_quorum_ = has_quorum; }
@@ -132,6 +141,8 @@ class Membership {
   std::vector<ConfigEntry> config_;
   std::string last_broadcast_;
   Position position_;  // this rank's position
+  double waiting_at_s_ = 0;
+  std::atomic<Admission> admission_ = Admission::immediate;
   std::optional<std::string> failure_;
   std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, started_;

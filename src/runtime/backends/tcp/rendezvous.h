@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <future>
 #include <memory>
 #include <string>
 
@@ -54,8 +55,10 @@ class Rendezvous {
   virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
   virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
   // Tells the other members that they no longer need this process for a quorum. Its Membership must have
-  // failed, so that it cannot continue. Waits for a few seconds if a member is unreachable.
-  virtual void announce_departure() {}
+  // failed, so that it cannot continue. Each result is ready once a member has been reached or given up.
+  virtual std::vector<std::future<void>> announce_departure() { return {}; }
+  // Returns whether some members can reach each other only through this one. Call on the event loop thread.
+  [[nodiscard]] virtual bool forwards_for_members() const { return false; }
   // Waits briefly for the connections that this process forwards, which may carry a job's last messages.
   virtual void finish_forwarding() {}
 

@@ -144,7 +144,8 @@ class SiteRendezvous final : public Rendezvous {
   void complete(Hello& local) const override;
   [[nodiscard]] bool admits(const Hello& client) override;
   void on_client(AuthenticatedPeer& peer) override;
-  void announce_departure() override;
+  std::vector<std::future<void>> announce_departure() override;
+  [[nodiscard]] bool forwards_for_members() const override;
   void finish_forwarding() override;
   [[nodiscard]] std::string exchange_status(const std::string& report) override;
 
@@ -385,18 +386,11 @@ void SiteRendezvous::record_job_of(const Hello& other) {
 
 // Each member is dialed directly, because the coordinator may be leaving at the same time. A site that
 // forwards keeps its vote, so that the others wait for its return instead of leaving some of them behind.
-void SiteRendezvous::announce_departure() {
+std::vector<std::future<void>> SiteRendezvous::announce_departure() {
   std::vector<std::future<void>> deliveries;
   loop_.run([&] {
+    if (forwards_for_members()) return;
     const Generation generation = members_.generation();
-    for (const int one : generation.members) {
-      ordered_json report = ordered_json::parse(members_.site_report(one), nullptr, false);
-      const auto is_cut_off = [&](int other) {
-        return are_separated(one, other) &&
-               (!forwarder_.is_idle() || report["forwarders"][members_.member(other).host] == self_.host);
-      };
-      if (std::ranges::any_of(generation.members, is_cut_off)) return;
-    }
     Hello local = policy_.hello();
     local.purpose = ConnectionKind::departure;
     local.epoch = generation.number;
@@ -407,7 +401,20 @@ void SiteRendezvous::announce_departure() {
       dialer_.dial(target(rank, dial_s), local, [done](const DialResult&) { done->set_value(); });
     }
   });
-  for (const auto& delivery : deliveries) delivery.wait_for(to_duration(dial_s + handshake_s()));
+  return deliveries;
+}
+
+bool SiteRendezvous::forwards_for_members() const {
+  const std::vector<int> members = members_.generation().members;
+  for (const int one : members) {
+    ordered_json report = ordered_json::parse(members_.site_report(one), nullptr, false);
+    const auto is_cut_off = [&](int other) {
+      return are_separated(one, other) &&
+             (!forwarder_.is_idle() || report["forwarders"][members_.member(other).host] == self_.host);
+    };
+    if (std::ranges::any_of(members, is_cut_off)) return true;
+  }
+  return false;
 }
 
 void SiteRendezvous::on_client(AuthenticatedPeer& peer) {
@@ -564,10 +571,13 @@ std::string SiteRendezvous::job_status() const {
     const Member& member = members_.member(rank);
     if (member.host.empty()) continue;
     const Target at = direct_target(rank, 0);
+    const Status last = rank == identity_.rank ? members_.local_status() : members_.last_report(rank).status;
     ordered_json site = {{"rank", rank},
                          {"name", member.host},
                          {"address", format_endpoint(at.address, at.port)},
                          {"is_member", is_member(rank)},
+                         {"has_left", members_.has_departed(rank)},
+                         {"is_waiting", last.activity == ProcessActivity::waiting},
                          {"silent_s", rank == identity_.rank ? 0 : members_.last_report(rank).age_s}};
     const ordered_json report = ordered_json::parse(members_.site_report(rank), nullptr, false);
     if (report.is_object()) site.update(report);
@@ -656,8 +666,8 @@ JobSettings parse_site_settings(Args& args) {
       args.text("interface", "", "Network interface to listen on; empty means TACIT_SITE_IFNAME, or all");
   settings.start_timeout_s =
       args.number("start_timeout_s", 10, "Seconds to look for the coordinator", greater_than(0));
-  settings.timeout_s =
-      args.number("timeout_s", 60, "Seconds after which a stalled site is dropped", greater_than(0));
+  settings.timeout_s = args.number("timeout_s", 60, "Seconds for which this site may keep the others waiting",
+                                   greater_than(0));
   settings.heartbeat_timeout_s =
       args.number("heartbeat_timeout_s", 10, "Seconds after which a silent site is dropped", greater_than(0));
   settings.streams =

@@ -36,6 +36,14 @@ class TcpBackend final : public ProcessBackend,
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
   bool connects_sites() const override { return settings_.site.has_value(); }
+  int coordinator_rank() const override { return coordinator_rank_; }
+  void defer_joins(bool defers) override;
+  bool has_deferred_joins() const override {
+    return members_.admission() == Membership::Admission::requested;
+  }
+  void await_membership_change(double seconds) override {
+    members_.wait([] { return false; }, seconds);
+  }
   std::string exchange_status(const std::string& report) override {
     return rendezvous_->exchange_status(report);
   }
@@ -86,9 +94,11 @@ class TcpBackend final : public ProcessBackend,
   }
   void poll_while_waiting() {
     active_s_ = monotonic_seconds();
+    members_.note_waiting();
     poll();
   }
   void check_links();
+  void leave_if_stalled();
   void depart(const std::string& reason);
   void destroy_transport();
 
@@ -108,6 +118,7 @@ class TcpBackend final : public ProcessBackend,
   bool rendezvous_done_ = false, joining_ = false, leaving_ = false;
   std::vector<int> active_ranks_ = members_.generation().members;  // global ranks of the current members
   std::vector<int> joined_ranks_;
+  int coordinator_rank_ = 0;  // among the current members
   std::uint32_t epoch_ = 0, generation_ = 1;
   bool elastic_ = false;
   std::atomic<double> active_s_{0};  // when the node's thread last took a step or waited
@@ -115,6 +126,7 @@ class TcpBackend final : public ProcessBackend,
   Hello hello_;
   std::unique_ptr<TcpTransport> transport_;
   Timer link_check_timer_;
+  double unawaited_s_ = 0;                             // when no other site was waiting
   std::map<std::pair<int, int>, Timer> retry_timers_;  // by peer and stream
   ControlPlane control_plane_;
   std::unique_ptr<Rendezvous> rendezvous_;
@@ -267,24 +279,39 @@ std::string TcpBackend::broadcast(const std::string& text) {
   if (!rendezvous_done_) rendezvous({});
   if (joining_) return members_.join_response().last_broadcast;
   const auto first = [](const std::vector<std::string>& parts) { return parts.front(); };
-  std::string result =
-      control_plane_.control()->run_round(RoundKind::broadcast, current_rank() == 0 ? text : "", first);
+  std::string result = control_plane_.control()->run_round(
+      RoundKind::broadcast, current_rank() == coordinator_rank_ ? text : "", first);
   members_.set_broadcast(result);
   return result;
 }
 
-// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks. Nor
-// do they detect a stalled node, which would hold up the other sites.
+// Heartbeats pass through the coordinator, so they cannot detect a broken link between two other ranks.
 void TcpBackend::check_links() {
   if (!transport_) return;
   const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
   transport_->check_links(interval_s);
-  const bool is_stalled = monotonic_seconds() > active_s_ + settings_.timeout_s;
-  if (connects_sites() && is_stalled && members_.generation().members.size() > 1) {
-    members_.fail(fmt::format("{}: it was stalled for {:.3g} s", evicted_prefix, settings_.timeout_s));
-    return control_plane_.control()->send_goodbye([] {});
-  }
+  if (connects_sites()) leave_if_stalled();
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
+}
+
+// Drops this site if its script has kept another one waiting for too long. It gives up its vote, so that even
+// one remaining site can continue. Sites that need it for forwarding could not, so they keep waiting.
+void TcpBackend::leave_if_stalled() {
+  const double now_s = monotonic_seconds();
+  if (!members_.is_another_waiting()) unawaited_s_ = now_s;
+  if (now_s < std::max(unawaited_s_, active_s_.load()) + settings_.timeout_s) return;
+  if (members_.failure() || !members_.has_quorum() || !is_elastic() || rendezvous_->forwards_for_members())
+    return;
+  members_.fail(fmt::format("{}: it has kept the other sites waiting for {:.3g} s", evicted_prefix,
+                            settings_.timeout_s));
+  rendezvous_->announce_departure();
+  control_plane_.control()->send_goodbye([] {});
+}
+
+void TcpBackend::defer_joins(bool defers) {
+  if (defers == (members_.admission() != Membership::Admission::immediate)) return;
+  loop_.run([&] { control_plane_.defer_joins(defers); });
+  await_membership_change(0);
 }
 
 // Creates the transport for a new epoch and waits for all ranks to do the same.
@@ -301,9 +328,11 @@ Engine& TcpBackend::open_engine() {
   });
   members_.on_change([this] { transport_->wake(); });
   control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
-  return engine_.emplace(
-      *transport_, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
-                               is_elastic(), [this] { poll_while_waiting(); }});
+  // A stalled site leaves before the others suspect their connections to it.
+  const double timeout_s = settings_.timeout_s + (connects_sites() ? 2 * settings_.heartbeat_timeout_s : 0);
+  return engine_.emplace(*transport_,
+                         RankContext{current_rank(), nodes(), timeout_s, std::chrono::steady_clock::now(),
+                                     is_elastic(), [this] { poll_while_waiting(); }});
 }
 
 // The engine lives until all ranks have finished, because its buffers may still be in transit.
@@ -318,6 +347,7 @@ void TcpBackend::close_engine() {
     const double until_s = monotonic_seconds() + settings_.heartbeat_timeout_s;
     while (!transport_->all_acknowledged() && monotonic_seconds() < until_s)
       std::this_thread::sleep_for(std::chrono::milliseconds(5));
+    if (connects_sites()) depart("it has left the job");
   } else {
     control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
   }
@@ -337,7 +367,8 @@ void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::
 
 void TcpBackend::depart(const std::string& reason) {
   members_.fail(reason);
-  rendezvous_->announce_departure();
+  for (const auto& delivery : rendezvous_->announce_departure())
+    delivery.wait_for(to_duration(dial_timeout_s));
 }
 
 std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
@@ -354,6 +385,11 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
   engine_.reset();
   const Generation next = members_.take_change();
   active_ranks_ = next.members;
+  if (connects_sites()) {
+    std::ranges::sort(active_ranks_, {}, [this](int rank) { return members_.member(rank).host; });
+    coordinator_rank_ =
+        static_cast<int>(std::ranges::find(active_ranks_, next.members.front()) - active_ranks_.begin());
+  }
   joining_ = false;
   joined_ranks_.clear();
   for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);

@@ -1,0 +1,128 @@
+"""A job whose sites are the processes of one launch, connected by one of the library's backends."""
+
+import contextlib
+import os
+from typing import Any
+
+import torch
+
+from ..._errors import ConfigError
+from ..._ffi._native import GradientMode, Role
+from ..._session import Session
+from .._device import _binder, _group
+from ._batches import Turn
+from ._job import Job, Progress, Script
+from ._model import BoundModel
+from ._options import has_own_timeout
+from ._random import Order
+from ._snapshot import Snapshot
+
+
+class BackendJob(Job):
+    """Has one session for the whole run, whose state it can save and load."""
+
+    def __init__(self, script: Script, model: BoundModel) -> None:
+        options = script.options
+        saved = script.state
+        self._script = script
+        self._session = script.make_session(
+            backend=None if options.backend in ("", "torch") else options.backend,
+            timeout_s=None if has_own_timeout(options.backend) else options.timeout_s,
+            output_dir=options.output_dir,
+            log_every=options.log_every,
+            resumed_step=saved.get("session_steps"),
+            state_count=len(model.state_names),
+        )
+        self._first_samples = saved.get("first_samples", saved["samples"])  # before the session
+        self._buffers = saved.get(
+            "buffers", "unknown" if saved["samples"] else script.replica.buffer_checksum()
+        )
+        self.session._require(
+            {
+                "the checksum of the frozen parameters": script.replica.frozen_checksum(),
+                "the checksum of the buffers": self._buffers,
+                "the progress of the checkpoint": self._first_samples,
+            }
+        )
+        if options.backend == "torch" and script.launch.count > 1:
+            _group.connect(self.session)
+        model.attach(self.session)
+        self._steps = 0
+        self._batch_size = script.batch_size
+        self._is_finished = False
+
+    @property
+    def session(self) -> Session:
+        return self._session
+
+    def join(self) -> None:
+        session = self.session
+        saved = self._script.state
+        launched = max(session.size, self._script.launch.count)
+        session.start()
+        if session.generation == 1 and self._script.launch.count not in (1, session.size):
+            raise ConfigError(
+                f"the backend has {session.size} ranks, but torch.distributed has "
+                f"{self._script.launch.count}; use backend='torch', or set RANK and WORLD_SIZE"
+            )
+        self._steps = session.stats()["steps"]
+        self._batch_size = self._script.batch_size * max(launched, session.size)
+        # A joining rank has the others' state.
+        if "session" in saved and session.generation == 1:
+            shared = Snapshot(self._script.replica.synchronized_tensors(), None)
+            self._steps = saved["session_steps"]
+            if (
+                _binder.load_state(session, saved["session"])
+                and session.gradient_mode != GradientMode.ONLY
+            ):
+                shared.restore()  # one rank's own model lacks the others' latest steps
+
+    def progress(self) -> Progress:
+        names = tuple(f"rank{rank}" for rank in range(self.session.size))
+        return Progress(
+            samples=self._first_samples + self._steps * self._batch_size,
+            batch_size=self._batch_size,
+            sites=names,
+            turn=Turn(self.session.rank, len(names)),
+            is_finished=self._is_finished,
+        )
+
+    def end_step(self) -> None:
+        self._steps += 1
+
+    def fetch_order(self, own: Order) -> Order | None:
+        """Send rank 0's order as the model of another session. Ranks that may fail keep theirs."""
+        options = self._script.options
+        is_elastic = "min_ranks" in options.backend or int(os.environ.get("TACIT_MIN_RANKS") or 0)
+        if self.session.size > 1 and not is_elastic:
+            arrays = {
+                name: torch.tensor(list(state), dtype=torch.float32, device="cpu")
+                for name, state in own.states.items()
+            }
+            session = Session("local", backend=options.backend or None)
+            with contextlib.closing(session):
+                session.bind(Role.PARAMETERS, arrays)
+                session.start()
+                states = {name: bytes(array.int().tolist()) for name, array in arrays.items()}
+                session.end()
+            own = own._replace(states=states)
+        return own if self.session.rank > 0 else None
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self.session.active:
+            return {}
+        return {
+            "session": _binder.save_state(self.session),
+            "session_steps": self._steps,
+            "first_samples": self._first_samples,
+            "buffers": self._buffers,
+        }
+
+    def finish(self, ends_job: bool) -> None:
+        self.session.end()
+        self._is_finished = True
+
+    def close(self) -> None:
+        if self.session.active:
+            self.session.close()
+        self.session._callbacks.clear()  # they hold tensors and a process group

@@ -223,6 +223,75 @@ def test_the_processes_of_a_launch_take_the_batches_of_one_order_in_turn():
     assert sorted(itertools.chain(*first[0][:2], *second[0][:2])) == list(range(48))
 
 
+def zip_loaders(directory=None, validates=False, **options):
+    """Return each step's batches from two loaders, as a site if there is a directory."""
+    torch.manual_seed(1)
+    model, optimizer = make_script()
+    loaders = [DataLoader(range(16), 4, shuffle=True), DataLoader(range(40), 8, shuffle=True)]
+    site = directory and tacit.torch.Site(model, optimizer, batch_size=12, min_sites=2, **options)
+    if site:
+        loaders = [site.shard(loader) for loader in loaders]
+    steps = []
+    for _ in range(3):
+        for batches in zip(*loaders):
+            steps.append([batch.tolist() for batch in batches])
+            optimizer.step()
+        if validates:
+            list(DataLoader(range(4)))
+    if site:
+        site.end()
+    return steps
+
+
+@pytest.mark.parametrize("validator", [None, "a", "b"])
+def test_zipped_loaders_keep_their_batches_even_if_one_site_validates(cluster, validator):
+    program = "site_data_test.zip_loaders"
+    sites = [cluster.add(name, program=program, validates=name == validator) for name in "ab"]
+    for expected, first, second in zip(zip_loaders(), *cluster.results(sites), strict=True):
+        assert all(first + second)
+        assert [one + other for one, other in zip(first, second)] == expected
+
+
+def restart_with_iterators(directory, **options):
+    """Return the samples by epoch. Site b fails in epoch 2, and restarts when the job is in 3."""
+    torch.seed()
+    model, optimizer = make_script()
+    loader = DataLoader(range(160), 8, shuffle=True)
+    path = pathlib.Path(directory, "checkpoint.pt")
+    invited = pathlib.Path(directory, "../invited")
+    arrived = pathlib.Path(directory, "../arrived")
+    first_epoch, state = torch.load(path) if path.exists() else (0, None)
+    if state:
+        wait_until(invited.exists, 60)
+    epochs = {}
+    with tacit.torch.Site(model, optimizer, batch_size=8, state=state, **options) as site:
+        pathlib.Path(directory, "started").touch()
+        wait_until(pathlib.Path(directory, "../b/started").exists, 60)
+        for epoch in range(first_epoch, 7):
+            if epoch == 3:
+                invited.touch()
+            for batch in site.shard(batch for one in [loader] for batch in one):
+                if state:
+                    arrived.touch()
+                elif epoch == 2 and directory.endswith("b"):
+                    os._exit(1)
+                epochs.setdefault(epoch, []).extend(batch.tolist())
+                time.sleep(1 if invited.exists() and not arrived.exists() else 0.03)
+                optimizer.step()
+            with site.shared_model():
+                torch.save((epoch + 1, site.state_dict()), path)
+    return epochs
+
+
+def test_a_restarted_site_with_an_iterator_per_epoch_returns_to_the_order_of_the_job(cluster):
+    sites = [cluster.add(name, program="site_data_test.restart_with_iterators") for name in "ab"]
+    assert sites[1].result() is None
+    sites[1].start()
+    first, second = cluster.results(sites)
+    assert min(second) == "2"
+    assert sorted(first["6"] + second["6"]) == list(range(160))
+
+
 def repeat_an_interrupted_epoch(directory, **options):
     """Return the samples of an epoch that resumes from the random state at its start."""
 

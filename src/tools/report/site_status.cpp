@@ -1,6 +1,6 @@
 #include "report/site_status.h"
 
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <cmath>
 #include <nlohmann/json.hpp>
@@ -25,7 +25,33 @@ std::string state_of(const ordered_json& site) {
   if (const double silent_s = number(site, "/silent_s"); silent_s > max_silence_s)
     return fmt::format("silent for {:.0f} s", silent_s);
   const ordered_json::json_pointer state("/report/state");
-  return site.contains(state) && site[state].is_string() ? site[state].get<std::string>() : "starting";
+  if (!site.contains(state) || !site[state].is_string()) return "starting";
+  // A script reports the end of a wait only in its next step.
+  if (site[state] == "waiting" && !site.value("is_waiting", true)) return "training";
+  return site[state].get<std::string>();
+}
+
+// Returns the names of the members that keep another one waiting.
+std::vector<std::string> awaited_sites(const ordered_json& status) {
+  std::vector<std::string> names;
+  bool is_paused = false;
+  for (const ordered_json& site : status.at("sites")) {
+    if (!site.at("is_member").get<bool>()) continue;
+    if (!site.value("is_waiting", false) || number(site, "/silent_s") > max_silence_s) {
+      names.push_back(site.at("name").get<std::string>());
+    } else if (state_of(site) != "training") {
+      is_paused = true;
+    }
+  }
+  if (!is_paused) names.clear();
+  return names;
+}
+
+std::string describe_wait(const ordered_json& status) {
+  if (!status.at("has_quorum").get<bool>()) return " This site is waiting for a majority of them.";
+  const std::vector<std::string> names = awaited_sites(status);
+  if (names.empty()) return "";
+  return fmt::format(" Waiting for site{} {}.", names.size() == 1 ? "" : "s", fmt::join(names, ", "));
 }
 
 std::string whole_number(double value) {
@@ -65,7 +91,7 @@ std::string summarize_job(const ordered_json& status) {
   return fmt::format(
       "Job {}: {} site{}, step {:.0f}, {} samples/s.{}", status.at("job_name").get<std::string>(), members,
       members == 1 ? "" : "s", step, amount(speed),
-      status.at("has_quorum").get<bool>() ? "" : " This site is waiting for a majority of them.");
+      describe_wait(status));
 }
 
 Table site_table(const ordered_json& status) {

@@ -15,6 +15,7 @@ from ._monitor import Abort, Monitor
 _RETRY_S = 0.25
 _QUIET_JOIN_S = 5  # a resumed first site takes three seconds to start its job
 _NEVER_S = 1e7
+_SEARCH_HEARTBEAT_TIMEOUTS = 3  # for which a site that has stalled looks for its job
 _ordinals = itertools.count()
 
 
@@ -86,6 +87,7 @@ class Connection:
         Raise the last attempt's error after `patience_s` without progress.
         """
         is_rejoining = self._monitor.status.is_running
+        has_stalled = is_rejoining and self._monitor.has_left(self.session)
         reported = set()
         self._monitor.begin_wait()
         self._monitor.join_error = "it has not been admitted yet"
@@ -97,6 +99,8 @@ class Connection:
                     raise
                 self._monitor.join_error = str(error)
                 is_lost = isinstance(error, PeerLostError)
+                if has_stalled and not is_lost:
+                    self._limit_search(error)
                 if str(error) not in reported and (is_lost or self._monitor.idle_s > _QUIET_JOIN_S):
                     reported.add(str(error))
                     if is_rejoining or is_lost:
@@ -106,6 +110,16 @@ class Connection:
             self.session.close()
             self._keep_waiting()
             time.sleep(_RETRY_S)
+
+    def _limit_search(self, error: Error) -> None:
+        """Give up early after a stall, since the job neither needs this site nor waits for it."""
+        if self._monitor.idle_s > _SEARCH_HEARTBEAT_TIMEOUTS * self._spec.heartbeat_timeout_s:
+            message = (
+                "the job has continued without this site, and has probably finished, because no "
+                f"other site answers ({error}). Use their model, or restart this site if they are "
+                "still running. To make them wait longer, increase stall_timeout_s"
+            )
+            raise Abort(PeerLostError(message))
 
     def _start_session(self, step: int, is_rejoining: bool) -> None:
         spec = self._spec

@@ -49,7 +49,7 @@ class Monitor:
         self.join_error = ""
         self._refreshed_s = 0.0
         self._received_bytes = 0
-        self._awaited_sites: set[str] = set()  # that have been reported
+        self._explanations: set[str] = set()  # of waits for other sites, once reported
         self.begin_wait()
 
     @property
@@ -62,7 +62,8 @@ class Monitor:
         return self._leaving_deadline_s() > 0
 
     def begin_wait(self) -> None:
-        self._idle_since_s = time.monotonic()
+        self._begin_s = time.monotonic()
+        self._idle_since_s = self._begin_s
         self._unobstructed_s = self._idle_since_s
         self._next_progress_s = self._idle_since_s + 1
         self._obstacle = ""  # that has been reported
@@ -73,7 +74,7 @@ class Monitor:
         if not force and now_s < self._refreshed_s + _STATUS_INTERVAL_S:
             return
         self._refreshed_s = now_s
-        status = Status.from_json(session._exchange_status(self._reports.compose(self.status)))
+        status = self._exchange(session)
         if not status.is_running:
             self._count_bytes(status.downloaded_bytes)
             self._show_download(status)
@@ -86,6 +87,10 @@ class Monitor:
         self.status = status
         self.join_error = ""
         self._reports.check(status)
+
+    def has_left(self, session: Session) -> bool:
+        """Return whether the session has given up its place in the job, as after a stall."""
+        return self._exchange(session).own.has_left
 
     def check(self) -> None:
         """Raise Abort or SystemExit if the site must stop waiting."""
@@ -108,6 +113,9 @@ class Monitor:
             reason = obstacle or "another site or the network is not making progress"
             message = f"training was paused for {timeout_s:g} s, because {reason}"
         raise Abort(TimeoutError(message))
+
+    def _exchange(self, session: Session) -> Status:
+        return Status.from_json(session._exchange_status(self._reports.compose(self.status)))
 
     def _check_launch(self) -> None:
         for site in self.status.sites:
@@ -150,11 +158,21 @@ class Monitor:
                 warn(f"training is paused, because {obstacle}")
             else:
                 inform(f"waiting to start, because {obstacle}")
-        if self.idle_s > _QUIET_WAIT_S and not obstacle:
-            busy = {site.name for site in self.status.others if not site.is_waiting}
-            for name in sorted(busy - self._awaited_sites):
-                inform(f"waiting for site {name}, because all sites take every step")
-            self._awaited_sites |= busy
+        if not obstacle:
+            self._name_awaited_sites()
+
+    def _name_awaited_sites(self) -> None:
+        has_paused = self._reports.own.steps and time.monotonic() > self._begin_s + _QUIET_PAUSE_S
+        for site in self.status.others:
+            if has_paused and site.report.state == State.STARTING:
+                message = f"waiting for site {site.name} to load the model and take its first step"
+            elif self.idle_s > _QUIET_WAIT_S and not site.is_waiting:
+                message = f"waiting for site {site.name}, because all sites take every step"
+            else:
+                continue
+            if message not in self._explanations:
+                self._explanations.add(message)
+                inform(message)
 
     def _count_bytes(self, total: int) -> None:
         earned_s = max(0, total - self._received_bytes) / _MIN_BYTES_PER_S

@@ -261,8 +261,7 @@ class SiteJob(Job):
 
     def _follow_job(self) -> None:
         self._reports.own.step = self._step
-        while self._batch is not None and self._record.step < self._step:
-            self._attempt(self._take_empty_step)
+        self._advance_job()
         if self._entry_step > self._step:
             inform(
                 f"this site skips from step {self._step} to step {self._entry_step}, which the "
@@ -271,6 +270,11 @@ class SiteJob(Job):
             self._skipped_steps += self._entry_step - self._step
             self._step = self._entry_step
             self._reports.own.step = self._step
+
+    def _advance_job(self) -> None:
+        """Take empty steps until the job has reached the script's step."""
+        while self._batch is not None and self._record.step < self._step:
+            self._attempt(self._take_empty_step)
 
     def _take_empty_step(self) -> None:
         if self.session.begin_step(self._script.replica.lr, valid=False):
@@ -290,6 +294,7 @@ class SiteJob(Job):
                         if self._monitor.is_preempted:
                             self._leave()
                         self._attempt(lambda: self.session._call(library.tacit_poll))
+                        self._advance_job()  # or the others could not reach this call
 
     def _leave(self) -> NoReturn:
         self._reports.own.state = State.LEAVING

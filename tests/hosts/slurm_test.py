@@ -95,7 +95,7 @@ class Slurm(cluster.HostsTestCase):
         self.slurm("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=test")
         self.slurm("scancel", "--batch", "--signal=USR1", job)
         self.wait_until(
-            lambda: log.read_text().count(f"site lab-{job} has joined host4") == 2,
+            lambda: log.read_text().count(f"site lab-{job} is joining job") == 2,
             [first, *daemons],
             100,
         )

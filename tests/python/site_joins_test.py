@@ -54,7 +54,7 @@ def test_the_shared_model_advances_during_a_download(cluster, names, method):
     ]
     assert sum(a["checksum"] != b["checksum"] for a, b in itertools.pairwise(events)) > 5
     results = cluster.finish(*sites, new)
-    assert results[0]["samples"] >= 0.95 * 16 * sum(result["steps"] for result in results)
+    assert not any(result["skipped_steps"] for result in results)
 
 
 @pytest.mark.full
@@ -84,7 +84,7 @@ def test_a_site_learns_that_the_job_has_finished_during_its_download(cluster):
 
 
 def admit_without_transfer(cluster, first, site):
-    """Start a site in lockstep, which is admitted before it has the job's model, and hold up the
+    """Start a site that is admitted before it has the job's model, and hold up the
     transfer.
     """
     first.bytes_per_s = MODEL_BYTES / 30

@@ -81,9 +81,9 @@ def overflow_on_one_host(method, fused):
     """
     model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
-    tacit.torch.Options.stall_timeout_s = 1  # in lockstep, a launch accepts only the default
+    tacit.torch.Options.stall_timeout_s = 1  # a launch accepts only the default
     with tacit.torch.Site(
-        model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1, scaler=scaler
+        model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1
     ) as site:
         while not site.finished:
             is_bad = (rank(), iterations) == (1, 5)
@@ -157,11 +157,11 @@ def pause_one_host():
     """Return the number of steps that this rank has taken when rank 0 returns from a pause."""
     model = make_model()
     optimizer, steps = make_optimizer(model), 0
-    with tacit.torch.Site(model, optimizer, batch_size=8, steps=400) as site:
-        if rank() == 0:
-            time.sleep(4)
-            os.mkdir("resumed")
+    with tacit.torch.Site(model, optimizer, batch_size=8, steps=200) as site:
         while not site.finished:
+            if (rank(), site.step) == (0, 20):
+                time.sleep(4)
+                os.mkdir("resumed")
             time.sleep(0.01)
             optimizer.step()
             steps += not os.path.exists("resumed")
@@ -169,7 +169,7 @@ def pause_one_host():
 
 
 def test_a_host_does_not_run_far_ahead_of_the_others():
-    assert 16 <= job.run("site_launch_test.pause_one_host", 2)[1] <= 100
+    assert 20 <= job.run("site_launch_test.pause_one_host", 2)[1] <= 20 + 100
 
 
 @pytest.mark.full

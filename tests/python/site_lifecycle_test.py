@@ -213,7 +213,7 @@ def test_a_launcher_restarts_the_first_site_into_its_job(cluster, launcher):
     sites = [first.start(), cluster.add("b")]
     cluster.await_training(*sites)
     first.send_signal(signal.SIGKILL)
-    wait_until(lambda: "site a has joined b" in first.output, 60, cluster.describe)
+    wait_until(lambda: "site a is joining job" in first.output, 60, cluster.describe)
     cluster.await_training(*sites)
 
 
@@ -262,11 +262,15 @@ def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path, method):
         wait_until(lambda: "has started" in first.output, 60, cluster.describe)
         second = cluster.add("b", program="site_lifecycle_test.join_slowly")
         wait_until(
-            lambda: "has joined a" in second.output or not first.is_running(), 60, cluster.describe
+            lambda: "site b has joined" in first.output or not first.is_running(),
+            60,
+            cluster.describe,
         )
         first.bytes_per_s = None
         assert first.result() and first.result() == second.result(), cluster.describe()
-        assert ("is taking long" in first.output) == (method == "local")
+        assert "dropped" not in first.output
+        assert "downloading the job's model" in second.output
+        assert method == "auto" or "waiting for site b to load the model" in first.output
 
 
 def join_with_checkpoint(directory, state, **options):
@@ -303,7 +307,7 @@ def interrupt_join(cluster, samples):
         program="site_lifecycle_test.join_with_checkpoint",
         state={"job_name": "run", "samples": samples},
     )
-    wait_until(lambda: "is taking long" in first.output, 60, cluster.describe)
+    wait_until(lambda: "waiting for site b to load" in first.output, 60, cluster.describe)
     first.send_signal(signal.SIGINT)
     assert first.result() is None
     return second
@@ -318,7 +322,7 @@ def test_a_site_does_not_continue_a_job_whose_model_it_has_not_received(cluster)
 def test_a_site_reports_that_it_falls_back_to_its_checkpoint(cluster):
     site = interrupt_join(cluster, samples=7)
     assert site.result() == [[7, True]], cluster.describe()
-    assert "left before it had sent its model, so the job continues from sample 7" in site.output
+    assert "left before it had sent its model, so the job continues from step 7" in site.output
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
@@ -340,15 +344,17 @@ def test_the_last_site_continues_after_all_others_have_left(cluster, names):
 
 
 def count_until_terminated(directory, last_step, **options):
-    """Return this rank's steps, and its exit code if it has received SIGTERM, or else the job's
-    samples.
+    """Receive SIGTERM after `last_step` steps with another site, or else outlast that site.
+
+    Return the number of those steps and the exit code.
     """
     model, optimizer, step = regression("RANK" in os.environ)
-    site, steps = tacit.torch.Site(model, optimizer, batch_size=1, **options), 0
-    pathlib.Path(directory, "started").touch()
-    wait_until(lambda: len(list(pathlib.Path(directory).parent.glob("*/started"))) == 2, 60)
+    site = tacit.torch.Site(model, optimizer, batch_size=1, **options)
+    while len(site.sites) < 2:
+        step()
+    steps = 0
     try:
-        while steps < 30 or len(site.sites) > 1:
+        while len(site.sites) > 1:
             steps += 1
             if steps == last_step:
                 for _ in range(2):  # from a scheduler and from torchrun
@@ -358,7 +364,7 @@ def count_until_terminated(directory, last_step, **options):
         return steps, error.code
     site.end()
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-    return steps, site.samples
+    return steps, 0
 
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.full)])
@@ -370,18 +376,23 @@ def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
         for name, count, last in (("a", ranks, 40), ("b", 1, None))
     )
     assert first.result() == ranks * [[40, 143]], cluster.describe()
-    ((steps, samples),) = second.result()
-    assert samples == steps + 40 * ranks
+    ((steps, code),) = second.result()
+    assert steps >= 40 and code == 0
+    assert "may be lost" not in first.output and "site a has left" in second.output
 
 
 def push_until_terminated(directory, index, terminated, count, preset, keys, save_s=0, **options):
     """Increase one row of the weights by 1 in each step.
 
-    The first sites receive SIGTERM in step 40, and have no later gradient.
+    The first sites receive SIGTERM in the 40th step that all sites take together.
     """
     model = torch.nn.ParameterList([torch.ones(count, 1 << 16)])
     optimizer, steps = torch.optim.SGD(model.parameters(), 1), 0
     site = tacit.torch.Site(model, optimizer, tacit.Recipe(preset, **keys), batch_size=1, **options)
+    while len(site.sites) < count:
+        time.sleep(0.02)
+        optimizer.step()
+    optimizer.step()  # the others wait for a new site's first report
     pathlib.Path(directory, "started").touch()
     wait_until(pathlib.Path(directory).with_name("go").exists, 60)
     try:
@@ -391,14 +402,14 @@ def push_until_terminated(directory, index, terminated, count, preset, keys, sav
                 signal.raise_signal(signal.SIGTERM)
             time.sleep(0.02)
             model[0].grad = torch.zeros_like(model[0])
-            model[0].grad[index] = 0 if index < terminated and steps > 40 else -1
+            model[0].grad[index] = -1
             optimizer.step()
         site.end()
     except SystemExit:
         signal.raise_signal(signal.SIGTERM)
         time.sleep(save_s)
     with site.shared_model():
-        return {"steps": steps, "samples": site.samples, "changes": (model[0].mean(1) - 1).tolist()}
+        return {"steps": steps, "changes": (model[0].mean(1) - 1).tolist()}
 
 
 def terminate(cluster, preset, terminated=1, count=2, bytes_per_s=0, **keys):
@@ -419,11 +430,7 @@ def terminate(cluster, preset, terminated=1, count=2, bytes_per_s=0, **keys):
 
 def test_a_terminated_site_ends_a_long_period_with_one_round(cluster):
     first, second = terminate(cluster, "diloco", bytes_per_s=500_000, schedule="every(5000)")
-    assert (
-        first["steps"] == 40
-        and second["samples"] == second["steps"] + 40
-        and min(second["changes"]) > 0
-    )
+    assert first["steps"] == 40 and min(second["changes"]) > 0
     assert cluster.sent_bytes[cluster.sites["b"]] < 1.2 * 4 * 2**17
 
 
@@ -434,7 +441,7 @@ def test_a_terminated_site_ends_a_long_period_with_one_round(cluster):
 def test_the_steps_of_terminated_sites_reach_the_others(cluster, preset, terminated, count):
     results = terminate(cluster, preset, terminated, count, schedule="every(5000)")
     assert (
-        results[-1]["samples"] == sum(result["steps"] for result in results)
+        all(result["steps"] == 40 for result in results[:terminated])
         and min(results[-1]["changes"]) > 0
     )
     assert "may be lost" not in cluster.describe()
@@ -464,8 +471,7 @@ def test_a_last_round_that_takes_too_long_costs_the_other_site_no_steps(cluster)
     ],
     ids=str,
 )
-def test_a_terminated_site_in_lockstep_trains_until_its_steps_are_averaged(cluster, preset, keys):
-    cluster.options["lockstep"] = True
+def test_a_terminated_site_stays_until_its_steps_are_averaged(cluster, preset, keys):
     _, second = terminate(cluster, preset, **keys)
     assert second["changes"][0] == pytest.approx(40 / 2) and "may be lost" not in cluster.describe()
 

@@ -134,7 +134,7 @@ def expect_no_effect(**options):
     [
         (("--min-ranks", "1"), {"streams": 2}),  # selects a backend
         ((), {"batch": "grow"}),
-        ((), {"lockstep": True, "stall_timeout_s": 5}),
+        ((), {"stall_timeout_s": 5}),
     ],
 )
 def test_an_option_that_a_launch_ignores_is_an_error(flags, options):

@@ -111,6 +111,7 @@ def train(
     if data_seed is not None:
         torch.manual_seed(data_seed)
     steps = 0
+    first_step = site.step
     while not site.finished and not site._ranks.broadcast((directory / "stop").exists()):
         while (directory / "pause").exists():
             time.sleep(0.05)
@@ -129,30 +130,32 @@ def train(
         steps += 1
         if steps == 1 and rank == 0:
             log(first_loss=loss.item())
-        assert (
-            site.step >= steps or "dropped" in (directory / "output").read_text() or not scheduler
-        )
-        if steps % record_every:
+        assert site.step >= steps
+        if site.step % record_every:
             continue
         with site.shared_model():
             state = whole_state()
             if rank == 0:
                 log(
                     steps=steps,
+                    step=site.step,
                     loss=loss.item(),
                     sites=sorted(site.sites),
                     generation=site._driver._job.session.generation,
                     checksum=checksum(state),
                     **site.state_dict(),
                 )
-            if rank == 0 and steps % save_every == 0:
+            if rank == 0 and site.step % save_every == 0:
                 torch.save(
                     {"model": state, "site": site.state_dict()}, directory / "checkpoint.tmp"
                 )
                 os.replace(directory / "checkpoint.tmp", directory / "checkpoint.pt")
+    skipped_steps = site.step - first_step - steps
     site.end()
     return {
         "steps": steps,
+        "skipped_steps": skipped_steps,
+        "step": site.step,
         "samples": site.samples,
         "checksum": checksum(whole_state(), skipped="tracked"),
     }
@@ -178,31 +181,6 @@ def drift(directory, samples, **options):
             optimizer.step()
             pathlib.Path(directory, "has_stepped").touch()
     return model[0].tolist()
-
-
-def train_and_idle(directory, **options):
-    """Return a weight of the shared model once that contains all steps of two sites, and again many
-    rounds later.
-    """
-    import torch
-
-    import tacit.torch
-
-    def shared():
-        with site.shared_model():
-            return site.state_dict()["samples"], model[0].item()
-
-    model = torch.nn.ParameterList([torch.zeros(1)])
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    model[0].grad = torch.ones(1)
-    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options) as site:
-        for _ in range(50):
-            time.sleep(0.005)
-            optimizer.step()
-        wait_until(lambda: shared()[0] == 100, 30, shared, interval_s=0)
-        trained = shared()[1]
-        time.sleep(1)
-        return trained, shared()[1]
 
 
 def train_master_weights(directory, location, index, **options):
@@ -523,7 +501,7 @@ class Cluster:
             (site.directory / "stop").touch()
         results = [result for site in sites for result in site.result() or [None]]
         assert all(results), self.describe()
-        assert len({(result["checksum"], result["samples"]) for result in results}) == 1, (
+        assert len({(result["checksum"], result["step"]) for result in results}) == 1, (
             self.describe()
         )
         self.check_shared_models()
@@ -551,7 +529,8 @@ class Cluster:
         for site in self.sites.values():
             for event in site.recent("checksum", 0):
                 first = seen.setdefault(
-                    (event["generation"], tuple(event["sites"]), event["samples"]), (site, event)
+                    (event["generation"], tuple(event["sites"]), event["samples"] // site.ranks),
+                    (site, event),
                 )
                 assert first[0] is site or first[1]["checksum"] == event["checksum"], (
                     first[1],

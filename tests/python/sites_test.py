@@ -41,7 +41,7 @@ def test_a_job_starts_with_one_site_and_grows(cluster, method):
     assert sites[0].first_loss > 0.6
     assert sites[-1].first_loss < 0.45  # it has received the trained model
     results = cluster.finish(*sites)
-    assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
+    assert not any(result["skipped_steps"] for result in results)
     assert cluster.check_shared_models() > 0 and "buffers" not in sites[0].output
 
 
@@ -84,10 +84,8 @@ def test_either_of_two_sites_may_be_killed_although_one_refuses_connections(clus
     cluster.await_training(first.start(), second)
     # It has no checkpoint, so it got the waiting site's model.
     assert first.recent("samples")[0]["samples"] >= samples
-    assert (
-        int(re.search(r"site a has joined b in job run-7 at sample (\d+)", first.output)[1])
-        >= samples
-    )
+    assert "site a is joining job run-7" in first.output
+    assert 16 * int(re.search(r"skips from step 0 to step (\d+)", first.output)[1]) >= samples
     cluster.finish(first, second)
 
 
@@ -222,8 +220,7 @@ def test_resets_and_short_outages_do_not_change_the_members(tmp_path):
         assert len(generations(sites[0], since)) > 2
         assert not any("dropped" in site.output for site in sites)
         results = cluster.finish(*sites)
-        # Including those of repeated rounds.
-        assert results[0]["samples"] == 16 * sum(result["steps"] for result in results)
+        assert not any(result["skipped_steps"] for result in results)
 
 
 def test_data_keeps_sites_alive_while_their_heartbeats_are_delayed(cluster):
@@ -237,20 +234,13 @@ def test_data_keeps_sites_alive_while_their_heartbeats_are_delayed(cluster):
 
 
 def test_progress_and_the_scheduler_keep_up_while_a_round_is_delayed(tmp_path):
-    with Cluster(tmp_path, heartbeat_timeout_s=10, steps=300, min_sites=2) as cluster:
-        first, second = cluster.add("a", step_s=0.01, save_every=10**9), cluster.add("b", step_s=1)
+    with Cluster(tmp_path, heartbeat_timeout_s=10, steps=150, min_sites=2) as cluster:
+        first, second = cluster.add("a", step_s=0.01, save_every=10**9), cluster.add("b")
         while first.is_running():
             second.is_cut_off = not second.is_cut_off and bool(first.recent("samples"))
             time.sleep(0.5)
         second.is_cut_off = False
-        cluster.finish(first, second)
-
-
-def test_outer_momentum_does_not_move_the_model_while_no_site_trains(cluster):
-    sites = [cluster.add(name, program="sites.train_and_idle", method=DILOCO) for name in "ab"]
-    for site in sites:
-        ((trained, idle),) = site.result()
-        assert trained == idle < 0
+        assert [result["steps"] for result in cluster.finish(first, second)] == [150, 150]
 
 
 def test_the_first_site_returns_at_another_address_through_a_list_with_an_unknown_name(cluster):
@@ -274,17 +264,15 @@ def test_a_stopped_coordinator_is_dropped_and_rejoins_by_itself(cluster):
     cluster.finish(*sites)
 
 
-def test_a_stalled_script_holds_up_neither_the_rounds_nor_the_end(tmp_path):
-    with Cluster(tmp_path, stall_timeout_s=3) as cluster:
-        first, *others = sites = [cluster.add(name) for name in "abc"]
-        cluster.await_training(*sites)
-        (first.directory / "pause").touch()
-        samples = last(others[0])
-        wait_until(lambda: last(others[0]) > samples + 16 * 200, 60, cluster.describe)
-        results = cluster.finish(*others)
-        (first.directory / "pause").unlink()
-        assert first.result()[0]["checksum"] == results[0]["checksum"]
-        assert "has stalled and all others have finished" in first.output
+def test_a_stalled_site_that_returns_after_the_end_of_the_job_fails_promptly(cluster):
+    first, *others = sites = [cluster.add(name, stall_timeout_s=3) for name in "abc"]
+    cluster.await_training(*sites)
+    (first.directory / "pause").touch()
+    cluster.await_training(*others)
+    cluster.finish(*others)
+    (first.directory / "pause").unlink()
+    assert first.result(cluster.options["timeout_s"] / 2) is None
+    assert re.search("PeerLostError: .* has probably finished", first.output), first.output
 
 
 @pytest.mark.parametrize(
@@ -301,7 +289,7 @@ def test_two_sites_continue_when_one_rank_of_the_third_is_killed(cluster, parall
     cluster.finish(*sites)
 
 
-def test_status_shows_that_rounds_have_stopped(cluster):
+def test_status_shows_which_site_holds_up_the_others(cluster):
     def table():
         return subprocess.check_output(
             [job.PROGRAM, "status", f"localhost:{first.port}"],
@@ -309,12 +297,18 @@ def test_status_shows_that_rounds_have_stopped(cluster):
             env=os.environ | {"TACIT_SECRET": first.secret},
         )
 
+    def await_status(pattern):
+        wait_until(lambda: re.search(pattern, table(), re.DOTALL), 30, table, interval_s=0.5)
+
     first, second = (cluster.add(name, heartbeat_timeout_s=60) for name in "ab")
     cluster.await_training(first, second)
     second.is_cut_off = True
-    wait_until(lambda: re.search(r"\na +\S+ +out of sync", table()), 30, table, interval_s=0.5)
+    await_status(r"Waiting for site b\..*\na +\S+ +waiting")
+    (first.directory / "pause").touch()
     second.is_cut_off = False
-    wait_until(lambda: table().count("training") == 2, 30, table, interval_s=0.5)
+    await_status(r"Waiting for site a\..*\na +\S+ +training.*\nb +\S+ +waiting")
+    (first.directory / "pause").unlink()
+    await_status(r"samples/s\.\n.*training.*training")
 
 
 def test_status_shows_the_speed_and_traffic_of_each_site(cluster):
@@ -361,7 +355,7 @@ def test_sites_may_differ_in_ranks_and_sharding(cluster):
     ]
     cluster.await_training(*sites)
     results = cluster.finish(*sites)
-    assert results[0]["samples"] >= 0.9 * 16 * sum(result["steps"] for result in results)
+    assert not any(result["skipped_steps"] for result in results)
 
 
 def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_path):
@@ -370,7 +364,7 @@ def test_a_job_restarts_from_any_checkpoint_with_another_number_of_sites(tmp_pat
     with Cluster(tmp_path / "before", save_every=5) as cluster:
         sites = [cluster.add(name) for name in "abc"]
         cluster.await_training(*sites)
-        wait_until(lambda: last(sites[2]) > 16 * 400, 60)
+        wait_until(lambda: last(sites[2]) > 16 * 200, 60)
     with Cluster(tmp_path / "after") as cluster:
         first, second = (
             cluster.add("d", min_sites=2, job_name=sites[2].job_name),
@@ -408,23 +402,10 @@ def test_a_site_with_a_shorter_run_is_reported_and_waits_for_the_others(cluster)
     cluster.await_training(first)
     second = cluster.add("b", steps=10, stall_timeout_s=2, timeout_s=3)
     wait_until(
-        lambda: "stops at 1600000 samples, but site b at 160," in first.output, 60, cluster.describe
+        lambda: "stops at step 100000, but site b at step 10," in first.output, 60, cluster.describe
     )
     time.sleep(5)
     cluster.finish(first, second)
-
-
-def test_the_others_take_over_the_data_of_a_stalled_site(cluster):
-    first, second = sites = [cluster.add(name, stall_timeout_s=2) for name in "ab"]
-    cluster.await_training(*sites)
-    wait_until(lambda: last(first, "share")[1] < 1, 30, cluster.describe)
-    (second.directory / "pause").touch()
-    wait_until(lambda: last(first, "share")[:2] == [0, 1], 30, cluster.describe)
-    covered = last(first)
-    wait_until(lambda: last(first) > covered + 16 * 20, 30, cluster.describe)
-    (second.directory / "pause").unlink()
-    wait_until(lambda: last(second, "share")[2] >= covered, 30, cluster.describe)
-    cluster.finish(*sites)
 
 
 def test_incompatible_sites_are_refused_without_disturbing_the_job(cluster):

@@ -1,0 +1,148 @@
+"""Tests stalls, signals and failures while sites evaluate their model or wait in `agree`."""
+
+import os
+import pathlib
+import signal
+import time
+
+import pytest
+import torch
+
+import tacit.torch
+from sites import wait_until
+
+BATCH_SIZE = 8
+
+
+def train_and_evaluate(directory, count, evaluates=True, **options):
+    """Evaluate after 20 steps with `count` sites, until the file `agree` exists, and then `agree`.
+
+    Train on until the file `stop` exists. Each step's batch consists of its index.
+    """
+    directory = pathlib.Path(directory)
+    (directory / "0.pid").write_text(str(os.getpid()))
+    model = torch.nn.Linear(1, 64, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    site = tacit.torch.Site(model, optimizer, batch_size=BATCH_SIZE, **options)
+    indices = torch.arange(10**5).repeat_interleave(BATCH_SIZE)
+    result = {"samples": {}}
+    joint_steps = 0
+    try:
+        for batch in site.shard(torch.utils.data.DataLoader(indices, BATCH_SIZE)):
+            result["samples"][int(batch[0])] = len(batch)
+            optimizer.zero_grad()
+            (model(torch.randn(len(batch), 1)) - 1).square().mean().backward()
+            time.sleep(0.02)
+            optimizer.step()
+            print(f"trained with {len(site.sites)} sites", flush=True)
+            joint_steps += len(site.sites) == count
+            if evaluates and joint_steps == 20 and "agreed" not in result:
+                result |= evaluate(site, model, directory)
+            if (directory / "stop").exists() or site.finished:
+                break
+        site.end()
+    except SystemExit as error:
+        result["exit code"] = error.code
+    with site.shared_model():
+        return result | {"step": site.step, "weights": model.weight.flatten().tolist()}
+
+
+def evaluate(site, model, directory):
+    with site.shared_model():
+        torch.nn.init.constant_(model.weight, 1000)  # such as a moving average
+        print("evaluating", flush=True)
+        wait_until((directory / "agree").exists, 120)
+        agreed = site.agree(directory.name)
+        assert model.weight.eq(1000).all()
+    assert model.weight.abs().max() < 10
+    return {"agreed": agreed}
+
+
+def add(cluster, name, **options):
+    return cluster.add(name, program="site_evaluation_test.train_and_evaluate", **options)
+
+
+def await_output(site, text, count=1):
+    wait_until(lambda: site.output.count(text) >= count, 60, site.cluster.describe)
+
+
+def await_steps(site, sites):
+    text = f"trained with {sites} sites"
+    await_output(site, text, site.output.count(text) + 20)
+
+
+def enter_agree(site):
+    await_output(site, "evaluating")
+    (site.directory / "agree").touch()
+    time.sleep(1)
+
+
+def finish(cluster, *sites):
+    await_steps(sites[0], len(sites))
+    (sites[0].directory / "stop").touch()
+    results = cluster.results(sites, 60)
+    assert len({(result["step"], *result["weights"]) for result in results}) == 1
+    assert max(map(abs, results[0]["weights"])) < 10
+    return results
+
+
+@pytest.mark.parametrize(
+    ("method", "other_evaluates"),
+    [("auto", False), pytest.param("gossip-pga", True, marks=pytest.mark.full)],
+)
+def test_a_job_survives_a_long_evaluation_on_its_coordinator(cluster, method, other_evaluates):
+    cluster.options |= {"method": method, "count": 2, "stall_timeout_s": 3}
+    first = add(cluster, "a")
+    second = add(cluster, "b", accepts=False, evaluates=other_evaluates)
+    (second.directory / "agree").touch()
+    await_steps(second, 1)
+    enter_agree(first)
+    own, other = (result["samples"] for result in finish(cluster, first, second))
+    assert "kept the other sites waiting for 3 s" in first.output
+    missed = [other[step] for step in other.keys() - own.keys()]
+    assert missed.count(BATCH_SIZE) >= 19
+    for step in list(own)[-10:]:
+        assert own[step] + other[step] == BATCH_SIZE
+
+
+def test_a_site_that_receives_sigterm_in_agree_can_save_the_model(cluster):
+    first, second = (add(cluster, name, count=2) for name in "ab")
+    enter_agree(second)
+    second.send_signal(signal.SIGTERM)
+    time.sleep(1)
+    enter_agree(first)
+    (result,) = cluster.results([second], 60)
+    assert result["exit code"] == 143 and "agreed" not in result
+    assert max(map(abs, result["weights"])) < 10
+    assert "may be lost" not in second.output
+    finish(cluster, first)
+
+
+@pytest.mark.full
+def test_sigterm_ends_agree_although_the_other_site_stays_busy(cluster):
+    _, second = (add(cluster, name, count=2) for name in "ab")
+    enter_agree(second)
+    second.send_signal(signal.SIGTERM)
+    assert cluster.results([second], 30)[0]["exit code"] == 143
+
+
+@pytest.mark.parametrize("method", ["auto", "local"])
+def test_a_site_fails_while_another_waits_in_agree(cluster, method):
+    first, second, third = (add(cluster, name, count=3, method=method) for name in "abc")
+    await_output(first, "evaluating")
+    enter_agree(second)
+    third.kill()
+    time.sleep(2 * cluster.options["heartbeat_timeout_s"])
+    enter_agree(first)
+    assert [result["agreed"] for result in finish(cluster, first, second)] == ["a", "a"]
+
+
+@pytest.mark.full
+def test_a_site_is_dropped_while_it_waits_in_agree(cluster):
+    first, second = (add(cluster, name, count=2) for name in "ab")
+    enter_agree(second)
+    second.send_signal(signal.SIGSTOP)
+    enter_agree(first)
+    await_steps(first, 1)
+    second.send_signal(signal.SIGCONT)
+    finish(cluster, first, second)

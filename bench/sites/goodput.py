@@ -20,9 +20,6 @@ import timeit
 import torch
 import torch._dynamo  # otherwise every restarted site would import it
 import torch.distributed as dist
-from torchft import Manager, ProcessGroupGloo
-from torchft.coordination import LighthouseServer
-from torchft.local_sgd import DiLoCo
 
 import tacit.torch
 from harness import enter_host
@@ -36,11 +33,36 @@ FAILURES, INTERVAL_S, TIMEOUT_S = (1, 300, 240) if IS_LARGE else (4, 60, 20)
 DOWN_S, WARM_UP_S = 5, 20
 PERIOD, FRAGMENTS, DELAY = 128, 4, 31
 
+if CONFIG["library"] == "torchft":
+    from torchft import Manager, ProcessGroupGloo
+    from torchft.coordination import LighthouseServer
+    from torchft.local_sgd import DiLoCo
+
+
+class CommittedSteps:
+    """Counts the steps of all sites in the shared model. Call it after each step.
+
+    A site's step counts if the site is a member from its start until its round has been applied.
+    """
+
+    def __init__(self, site):
+        self._site = site
+        self._pending = {site.step: set(site.sites)}  # the contributors, by step
+        self._count = 0
+
+    def __call__(self):
+        members = set(self._site.sites)
+        for step in list(self._pending):
+            self._pending[step] &= members
+            if step < self._site._driver.model.step:
+                self._count += len(self._pending.pop(step))
+        self._pending[self._site.step] = members
+        return self._count
+
 
 def join_with_tacit(model, optimizer, index):
-    """Returns a function that counts the steps of all sites in the shared model."""
-    site = tacit.torch.Site(model, optimizer, batch_size=1, join=HOSTS[0] if index else "")
-    return lambda: site._driver._thread.samples
+    join = HOSTS[0] if index else ""
+    return CommittedSteps(tacit.torch.Site(model, optimizer, batch_size=1, batch="grow", join=join))
 
 
 def join_with_torchft(model, optimizer, index):

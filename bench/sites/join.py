@@ -42,7 +42,7 @@ def train(index, model, stop, results):
             time.sleep(STEP_S)
             optimizer.step()
             steps.append(time.monotonic())
-            rounds.setdefault(site._driver._model.state.samples, steps[-1])
+            rounds.setdefault(site._driver.shared_samples, steps[-1])
         stop.set()
     results[index] = {
         "join": (begin_s, joined_s),

@@ -26,7 +26,9 @@ sys.path.append(str(ROOT / "tests/hosts"))
 
 import firewalls  # noqa: E402
 
-SEQUENCES, POLL_S = 1600, 5
+BATCH = 2
+STEPS = 267  # 1,600 sequences on three sites
+POLL_S = 5
 STAYING, CHANGING = {"host1", "host2"}, {"host3", "host4"}
 
 
@@ -44,8 +46,8 @@ def start(host, directory):
         "--model",
         os.environ["PRETRAINED"],
         f"--out={directory}/host{host}/out",
-        f"--sequences={SEQUENCES}",
-        "--batch-size=2",
+        f"--sequences={STEPS * BATCH}",
+        f"--batch-size={BATCH}",
         "--micro-batches=1",
         "--min-sites=2",
     ]
@@ -79,9 +81,9 @@ def reports():
         site for site in json.loads(done.stdout or "{}").get("sites", []) if site["is_member"]
     ]
     return {
-        site["name"]: site["report"]
+        site["name"]: {"model_step": 0} | site["report"]
         for site in members
-        if site.get("report", {}).get("step_s") and site["report"]["state"] != "finished"
+        if site.get("report", {}).get("samples_per_s") and site["report"]["state"] != "finished"
     }
 
 
@@ -98,7 +100,7 @@ def supervise(sites, directory, disturbed):
         polls.append((time.monotonic() - polled_s, current))
         polled_s = time.monotonic()
         if events and any(
-            report["job_samples"] > events[0][0] * SEQUENCES for report in current.values()
+            report["model_step"] > events[0][0] * STEPS for report in current.values()
         ):
             _, host = events.pop(0)
             if host in sites:
@@ -117,22 +119,30 @@ def capacity(polls, names):
     )
 
 
+def committed(polls, names):
+    """Returns the samples of these sites that have reached the model by their last polls."""
+    total = 0
+    for name in names:
+        history = [current[name] for _, current in polls if name in current]
+        for report, following in itertools.pairwise([*history, {"samples": 0}]):
+            if following["samples"] < report["samples"]:  # the last report of a process
+                total += report["samples"] - BATCH * (report["step"] - report["model_step"])
+    return total
+
+
+def total_sequences(polls):
+    """Returns the samples in the final model, which includes the steps after the last poll."""
+    last = next(current for _, current in reversed(polls) if current)
+    rest = sum(STEPS - report["model_step"] for report in last.values())
+    return committed(polls, STAYING | CHANGING) + BATCH * rest
+
+
 def staying_goodput(polls):
-    """Charges the staying sites with all samples that have not reached the model by the last poll,
-    including the other sites'.
-    """
     first, *_, last = (k for k, (_, current) in enumerate(polls) if current.keys() >= STAYING)
     polls = polls[first : last + 1]
-    reached = max(report["job_samples"] for report in polls[-1][1].values())
-    for name in CHANGING:
-        counts = [current[name]["samples"] for _, current in polls if name in current]
-        # Each process's last.
-        reached -= sum(
-            count for count, following in itertools.pairwise([*counts, 0]) if following < count
-        )
     # A site that drops out keeps its capacity.
     latest = itertools.accumulate(polls, lambda old, new: (new[0], old[1] | new[1]))
-    return reached / capacity(latest, STAYING)
+    return committed(polls, STAYING) / capacity(latest, STAYING)
 
 
 def main():
@@ -150,7 +160,9 @@ def main():
         )
         sites = {host: start(host, directory) for host in (1, 2, 3)}
         polls = supervise(sites, directory, config["disturbed"])
-        step_times = [report["step_s"] for _, current in polls for report in current.values()]
+        step_times = [
+            BATCH / report["samples_per_s"] for _, current in polls for report in current.values()
+        ]
         ping.send_signal(signal.SIGINT)
         round_trips = [float(ms) for ms in re.findall(r"time=([\d.]+)", ping.communicate()[0])]
         logs = [pathlib.Path(directory, f"log{host}").read_text() for host in sites]
@@ -158,7 +170,8 @@ def main():
         files = [
             pathlib.Path(directory, f"host{host}/out/adapter_model.safetensors") for host in sites
         ]
-        sequences, loss = re.search(r"(\d+) sequences, validation loss (\S+)", logs[0]).groups()
+        sequences = total_sequences(polls)
+        loss = re.search(r"validation loss (\S+)", logs[0])[1]
         model_bits = 8 * sum(tensor.nbytes for tensor in load_file(files[0]).values())
         all_reduce_s = 2 * (len(sites) - 1) / len(sites) * model_bits / config["bit_per_s"]
         print(
@@ -166,10 +179,10 @@ def main():
                 {
                     "sites": len(sites),
                     "distinct_adapters": len({file.read_bytes() for file in files}),
-                    "sequences": int(sequences),
+                    "sequences": sequences,
                     "loss": float(loss),
                     "ratio": round(all_reduce_s / statistics.median(step_times), 1),
-                    "goodput": round(int(sequences) / capacity(polls, STAYING | CHANGING), 3),
+                    "goodput": round(sequences / capacity(polls, STAYING | CHANGING), 3),
                     "staying_goodput": round(staying_goodput(polls), 3),
                     "round_trip_ms": statistics.median(round_trips),
                     "joins": logs[0].count("has joined"),

@@ -4,8 +4,7 @@ Prints the result as JSON.
 
 The site joins a job whose other site only simulates its steps. Memory is the peak resident set of
 the site's largest rank, minus that of the same script without tacit. The state is on the "device",
-so the code path is that of a GPU without Triton. That is slow on a CPU, so the plan is fixed and
-the sites run in lockstep.
+so the code path is that of a GPU without Triton. That is slow on a CPU, so the plan is fixed.
 """
 
 import collections
@@ -25,7 +24,6 @@ from torch.distributed.fsdp import fully_shard
 import tacit.torch
 from harness import enter_host
 from tacit.torch._device import _staging
-from tacit.torch._device._terms import Term
 from tacit.torch._sites._sharded import ShardedState
 
 CONFIG, HOSTS = json.loads(sys.argv[1]), os.environ["TACIT_HOSTS"].split()
@@ -36,7 +34,7 @@ METHOD = tacit.Recipe("auto", schedule=f'auto(replay="{PLAN.name}")')
 OPTIONS = {
     "batch_size": 1,
     "min_sites": 2,
-    "lockstep": True,
+    "batch": "grow",
     "stall_timeout_s": 600,
     "heartbeat_timeout_s": 60,
 }
@@ -60,19 +58,15 @@ def count_transfers(rounds):
 
         return call
 
-    def send(state, model, original=ShardedState._send):
-        source = state.next_send
-        message = (
-            sum(Term.view_of(term).data.nbytes for term in source.own[: source.own_count])
-            if source
-            else 0
-        )
+    def take_update(state, model, update, original=ShardedState._take_update):
+        message = sum(term.layout.bytes(len(term.span)) for term in update.own)
         counts.clear()
-        original(state, model)
+        result = original(state, model, update)
         rounds.append({"message": message, **counts})
+        return result
 
     counts = collections.Counter()
-    ShardedState._send = send
+    ShardedState._take_update = take_update
     _staging.copy = counted(_staging.copy, "host", lambda target, _: target.nbytes)
     for name in ("reduce", "broadcast"):
         setattr(

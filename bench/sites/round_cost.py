@@ -2,8 +2,8 @@
 
 Prints the result as JSON.
 
-Each site has one thread and sends a round in every step, in lockstep. The time is that of the whole
-process, so it includes the guard, validation and TLS. A step only adds noise to the weights and
+Each site has one thread and sends a round in every step. The time is that of the whole process,
+so it includes the guard, validation and TLS. A step only adds noise to the weights and
 copies as many bytes, which is the unit; both are subtracted.
 """
 
@@ -19,6 +19,7 @@ import torch
 import tacit.torch
 from harness import enter_host
 from memory import CONFIG, HOSTS, METHOD, OPTIONS, make_model
+from tacit.torch._sites._sharded import ShardedState
 
 # All rows have weights after the warm-up; one round in 16 also measures the model's norm.
 WARM_UP, ROUNDS = 14, 16
@@ -30,14 +31,14 @@ def train(index, model, noise, turn, results):
     # For the row weights; without gradients, the optimizer does nothing.
     for weights in model.parameters():
         optimizer.state[weights]["exp_avg_sq"] = torch.rand_like(weights)
+    ShardedState.run = in_turn(turn, ShardedState.run)
     with tacit.torch.Site(
         model,
         optimizer,
         METHOD,
         join=HOSTS[0] if index else None,
         **OPTIONS | {"min_sites": len(HOSTS)},
-    ) as site:
-        site._driver._model.exchange = in_turn(turn, site._driver._model.exchange)
+    ):
         for step in range(WARM_UP + ROUNDS):
             process_s, thread_s = time.process_time(), time.thread_time()
             with turn, torch.no_grad():

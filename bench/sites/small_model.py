@@ -1,6 +1,6 @@
 """One job of sites that train a small transformer, inside scripts/hosts.
 
-A sleep pads each step. Prints the result as JSON.
+A sleep pads each step in proportion to the site's part of the batch. Prints the result as JSON.
 """
 
 import json
@@ -53,7 +53,10 @@ def train(config, model, index, rank):
             if config.parallel == "ddp"
             else fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (config.ranks,)))
         )
-    steps = round(sum(config.speeds) * config.seconds / config.step_s)
+    # The batch is what all sites together can compute in `step_s`.
+    batch_size = sum(int(speed * model.BATCH) for speed in config.speeds)
+    sample_s = config.step_s / model.BATCH
+    steps = round(sum(config.speeds) * config.seconds / (batch_size * sample_s))
     optimizer = torch.optim.AdamW(model.parameters(), LR, betas=(0.9, 0.99))
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda k: min(10 * (k + 1) / steps, 0.5 + 0.5 * math.cos(math.pi * k / steps))
@@ -62,7 +65,8 @@ def train(config, model, index, rank):
         forward,
         optimizer,
         config.method,
-        batch_size=model.BATCH,
+        batch_size=batch_size,
+        part_multiple=1,
         steps=steps,
         scheduler=scheduler,
         join=HOSTS[0] if index else "",
@@ -72,22 +76,24 @@ def train(config, model, index, rank):
         sequences_of(config, model, index),
         torch.Generator().manual_seed(1000 * config.seed + 10 * index + rank),
     )
-    # Waiting for the shared model would change the traffic per step.
+    next_batch = site.shard(
+        lambda: sequences[torch.randint(len(sequences), (batch_size,), generator=generator)]
+    )
     evaluates = index == 0 and not config.captures
     bytes_by_round = {}  # the key is the number of samples in the shared model
-    saved, count, start_s, start_bytes = [], 0, time.monotonic(), sent_bytes()
+    saved, samples, start_s, start_bytes = [], 0, time.monotonic(), sent_bytes()
     while not site.finished:
-        deadline = time.monotonic() + config.step_s / config.speeds[index]
+        begin_s = time.monotonic()
+        batch = next_batch()
+        deadline = begin_s + len(batch) * sample_s / config.speeds[index]
         optimizer.zero_grad()
-        forward(
-            sequences[torch.randint(len(sequences), (model.BATCH,), generator=generator)]
-        ).backward()
+        forward(batch).backward()
         time.sleep(max(0, deadline - time.monotonic()))
         optimizer.step()
         scheduler.step()
-        count += 1
+        samples += len(batch)
         if rank == 0:
-            bytes_by_round.setdefault(site._driver._thread.samples, sent_bytes())
+            bytes_by_round.setdefault(site._driver.shared_samples, sent_bytes())
         if (
             evaluates
             and time.monotonic() - start_s > (len(saved) + 1) * config.seconds / EVALUATIONS
@@ -100,8 +106,8 @@ def train(config, model, index, rank):
                     )
                 )
     result = {
-        "steps_per_s": count / (time.monotonic() - start_s),
-        "bytes_per_step": (sent_bytes() - start_bytes) / count,
+        "batches_per_s": samples / model.BATCH / (time.monotonic() - start_s),
+        "bytes_per_step": (sent_bytes() - start_bytes) / steps,
     }
     if rank == 0:
         _, *totals = bytes_by_round.values()
@@ -184,7 +190,7 @@ def main():
         ]
         result = {
             "throughput": round(
-                sum(site["steps_per_s"] for site in sites) * config.step_s / sum(config.speeds), 4
+                sum(site["batches_per_s"] for site in sites) * config.step_s / sum(config.speeds), 4
             ),
             "bytes_per_step": round(sites[0]["bytes_per_step"]),
             "bytes_per_round": round(sites[0]["bytes_per_round"]),

@@ -57,16 +57,15 @@ def average(index, rate):
         optimizer,
         tacit.LocalSGD(period=1),
         batch_size=1,
+        batch="grow",
         join=HOSTS[0] if index else "",
         min_sites=2,
-    ) as site:
-        finished_s = {}  # by the samples in the shared model
-        while len(finished_s) < ROUNDS + 2:
-            time.sleep(0.05)
+    ):
+        optimizer.step()  # opens the connections
+        begin_s = time.monotonic()
+        for _ in range(ROUNDS):
             optimizer.step()
-            finished_s.setdefault(site._driver._thread.samples, time.monotonic())
-    _, first_s, *_, last_s = finished_s.values()
-    rate.value = ROUNDS * 32 * WIDTH**2 / (last_s - first_s) / 1e6
+        rate.value = ROUNDS * 32 * WIDTH**2 / (time.monotonic() - begin_s) / 1e6
 
 
 def main():

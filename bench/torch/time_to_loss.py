@@ -37,11 +37,11 @@ LRS = {
 # learning-rate schedule.
 TARGET_STEPS, LENGTHS = 768, (512, 768, 1024, 1536, 2048, 3072)
 AUTO_STEPS, PEER_STEPS = 1024, 2048  # the first lengths to try
-# The default pacing by time, and lockstep as in the simulator.
+# Sites, and the tcp backend, which the simulator's results are compared with.
 AUTO = {"auto": {"backend": ""}, "auto-tcp": {}}
 NAMES = {
     "auto": "tacit auto",
-    "auto-tcp": "tacit auto, lockstep",
+    "auto-tcp": "tacit auto, tcp",
     "one-worker": "One worker",
     "ddp": "DDP",
     "powersgd": "DDP with PowerSGD",

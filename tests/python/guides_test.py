@@ -145,29 +145,18 @@ def test_every_block_has_a_test():
     assert not GUIDE.untested, "select these blocks with @runs"
 
 
-# Precedes a script: prints each step's learning rate, and makes site b miss steps 121 to 123.
+# Precedes a script: prints each step's learning rate, and kills site b once, within an epoch.
 OBSERVER = """
 import os, pathlib, time
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-ahead = pathlib.Path("../ahead")
-returned = pathlib.Path("../returned")
-is_restarted = ahead.exists()
-
-def wait_for(path):
-    while not path.exists():
-        time.sleep(0.05)
+killed = pathlib.Path("killed")
 
 def observe(optimizer, *_):
     print("step", site.step, "lr", optimizer.param_groups[0]["lr"], flush=True)
     time.sleep(0.02)
-    if is_restarted:
-        returned.touch()
-    elif (os.environ["TACIT_SITE"], site.step) == ("a", 124):
-        ahead.touch()
-        wait_for(returned)
-    elif (os.environ["TACIT_SITE"], site.step) == ("b", 120):
-        wait_for(ahead)
+    if (os.environ["TACIT_SITE"], site.step) == ("b", 120) and not killed.exists():
+        killed.touch()
         os._exit(1)
 
 register_optimizer_step_pre_hook(observe)
@@ -197,6 +186,7 @@ def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monk
     for output in cluster.results(sites):
         rates = {int(step): float(lr) for step, lr in re.findall(r"step (\d+) lr (\S+)", output)}
         assert rates.keys() >= {*range(121), *range(250, 300)} and max(rates) == 299
+        assert output.count("step 119 lr") == 1  # a restarted site skips to the job's step
         assert all(lr == 0.02 * 0.5 ** (step // 100) for step, lr in rates.items())
         assert re.findall(r"epoch (\d): ", output) == list("123456")
         assert (
@@ -266,7 +256,7 @@ class TestPyTorchGuide:
         monkeypatch.setenv("TACIT_BACKEND", backend)
         monkeypatch.delenv("TACIT_PORT")
         assert_trains(
-            "site = tacit.torch.Site(model, optimizer, batch_size=32, lockstep=True)",
+            "site = tacit.torch.Site(model, optimizer, batch_size=32)",
             "train()",
             save,
             "site.end()",

@@ -43,6 +43,11 @@ def shard_or_warn(site: Site, loader: Any, framework: Framework) -> bool:
     return has_changed
 
 
+def follows_job(site: Site) -> bool:
+    """Return whether the framework must pass over missed steps, and agree on its metrics."""
+    return bool(site._data.sources) and not site._launch.is_divided
+
+
 def site_saved_with_optimizer(
     model: torch.nn.Module, optimizer: Any, state: Any, **options: Any
 ) -> Site:

@@ -40,8 +40,9 @@ def prepare_site(
     site = prepare_site(accelerator, model, optimizer, loader, scheduler, steps=10_000)
     ```
 
-    From then on, `accelerator.save_state` stores the shared model. Evaluate within
-    `site.shared_model()`.
+    From then on, `accelerator.save_state` also stores the job's progress. Call it, and evaluate,
+    within `site.shared_model()`. Otherwise a site with several replicas saves its own weights,
+    because its main process may make the call alone.
 
     Args:
         accelerator: The accelerator.

@@ -15,13 +15,13 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from .._errors import ConfigError, warn
+from .._errors import ConfigError
 from ..torch import Site
 from ..torch._sites._batches import Selection
 from ..torch._sites._data import Framework
 from ..torch._sites._passes import Passes
 from ..torch._sites._schedulers import advance
-from ._common import Wrapper, check_best_checkpoint, check_step_counter, shard_or_warn
+from ._common import Wrapper, check_best_checkpoint, check_step_counter, follows_job, shard_or_warn
 
 # Lightning is published under two names, whose classes cannot be mixed.
 if "lightning.pytorch" not in sys.modules and (
@@ -121,13 +121,6 @@ class SiteCallback(Callback):
                 // math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches),
             )
         check_step_counter(self.site, trainer.global_step // count)
-        if len(configs) > len(per_step) and not (
-            self.site._data.selection or self.site._launch.is_divided
-        ):
-            warn(
-                "only schedulers with the interval 'step' follow the progress of all sites; "
-                "others count this site's steps"
-            )
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Divide the dataset among the sites, whenever the Trainer has a new loader."""
@@ -167,7 +160,7 @@ class SiteCallback(Callback):
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Follow the job's step, log its statistics, and stop when it is finished."""
         assert self.site is not None
-        if self.site._data.selection and not (
+        if follows_job(self.site) and not (
             self.site.finished or trainer.fit_loop._should_accumulate()
         ):
             previous, self._skipped = self._skipped, self.site._driver.progress.skipped_steps
@@ -195,7 +188,7 @@ class SiteCallback(Callback):
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Agree on the metrics that callbacks monitor, and return to this site's own model."""
-        if self.site is not None and self.site._data.selection and not self.site.finished:
+        if self.site is not None and follows_job(self.site) and not self.site.finished:
             for name in sorted(_monitored(trainer) & trainer.callback_metrics.keys()):
                 metric = trainer.callback_metrics[name]
                 with torch.inference_mode():

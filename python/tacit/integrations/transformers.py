@@ -24,6 +24,7 @@ from ._common import (
     Wrapper,
     check_best_checkpoint,
     check_step_counter,
+    follows_job,
     shard_or_warn,
     site_saved_with_optimizer,
 )
@@ -109,7 +110,8 @@ class SiteCallback(TrainerCallback, ExportableState):
         trainer, loader = _calling_trainer(), objects["train_dataloader"]
         self.site._hooks.append(Wrapper(trainer, "log", self._log))
         shard_or_warn(self.site, loader, _framework(args))
-        if selection := self.site._data.selection:
+        if follows_job(self.site):
+            selection = self.site._data.selection or Selection()
             self._steps = _DividedSteps(trainer, self.site, selection, loader)
         else:
             check_step_counter(self.site, state.global_step)
@@ -221,9 +223,6 @@ class _DividedSteps:
 
         Return False if it was passed over.
         """
-        # GradScaler has skipped the optimizer.
-        if state.global_step > self._site.step and not self._site.finished:
-            self._site._count_step()
         state.epoch = state.global_step / self._steps_per_epoch
         if self._is_catching_up:
             control.should_training_stop = control.should_evaluate = control.should_save = (

@@ -371,8 +371,7 @@ class Data:
     def _follow_job(self) -> None:
         """Take this site's current part, and count the steps that the job has taken without it."""
         progress = self._driver.progress
-        counts_steps = self.selection and self._framework.counts_steps
-        if not (counts_steps or self._script.launch.is_divided):
+        if not (self._framework.counts_steps or self._script.launch.is_divided):
             self._missed_steps += max(0, progress.step - self._step)
         self._step = progress.step
         for passes in self.sources:

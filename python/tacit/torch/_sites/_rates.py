@@ -14,6 +14,7 @@ from ._status import Reference, Schedule
 
 _TOLERANCE = 1.02  # the ratio of two sites' rates at the same step
 _LOOSE_TOLERANCE = 2  # the same, if the other site's rate is from an earlier step
+_SLACK_STEPS = 2  # a script may not call its scheduler after an overflow
 _KEPT_STEPS = 10_000
 _REMEDY = (
     "Use the same schedule on all sites. Pass it to the site as `scheduler` and restore it when "
@@ -62,13 +63,12 @@ class LearningRates:
         self._history.clear()
         self._awaited = None
 
-    def compare(self, step: int, reference: Reference | None, slack: int) -> None:
+    def compare(self, step: int, reference: Reference | None) -> None:
         """Decide on the rates of the step that begins.
 
         Args:
             step: The job's step.
             reference: The site to compare with, if any.
-            slack: The steps by which the two sites' counters may differ.
 
         Raises:
             tacit.ConfigError: The rates are wrong, and no site is left that has the right ones.
@@ -84,7 +84,7 @@ class LearningRates:
             self._state = _State.MATCHING
             self._corrections = ()
             return
-        self._check_report(step, reference, slack)
+        self._check_report(step, reference)
         job = reference.schedule.lrs
         self._corrections = () if self.is_matching or self._is_plausible(job) else job
 
@@ -107,21 +107,21 @@ class LearningRates:
             job, first_and_last, _LOOSE_TOLERANCE
         )
 
-    def _check_report(self, step: int, reference: Reference, slack: int) -> None:
+    def _check_report(self, step: int, reference: Reference) -> None:
         """Compare a reported rate with this site's rates around the same step."""
         report = self._awaited or reference.schedule
         is_new = report.step != self._compared_step and report.step >= self._history[0][0]
-        is_due = step >= report.step + slack
+        is_due = step >= report.step + _SLACK_STEPS
         self._awaited = report if is_new and report.lrs and not is_due else None
         if not (is_new and report.lrs and is_due):
             return
         self._compared_step = report.step
         nearby: list[list[float]] = []
         for own_step, lrs in reversed(self._history):
-            if own_step >= report.step + slack:
+            if own_step >= report.step + _SLACK_STEPS:
                 nearby.clear()
             nearby.append(lrs)
-            if own_step <= report.step - slack:
+            if own_step <= report.step - _SLACK_STEPS:
                 break
         if _are_within(report.lrs, nearby, _TOLERANCE):
             self._state = _State.MATCHING

@@ -10,8 +10,6 @@ from ._rates import LearningRates, set_largest_lr
 from ._schedulers import Schedulers
 from ._status import Schedule
 
-_SLACK_STEPS = 2  # a script may not call its scheduler after an overflow
-
 
 class ScheduleKeeper:
     """Advances the schedulers after a skip, and checks the resulting rates, until `remove`.
@@ -67,7 +65,7 @@ class ScheduleKeeper:
             self.start()
             reference = self._driver.progress.reference
             if reference or not self._data.is_outdated:  # otherwise the last correction remains
-                self._rates.compare(self._step, reference, _SLACK_STEPS)
+                self._rates.compare(self._step, reference)
             if self._data.is_outdated:
                 self._rates.invalidate()
             self._publish()

@@ -5,14 +5,12 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from .._replica import _deepspeed
 from .._replica._replica import largest_lr
 from ._rates import set_largest_lr
 from ._status import Schedule
-
-_REWINDABLE = (LambdaLR, OneCycleLR)  # functions of the step alone
 
 
 class _Observed:
@@ -22,7 +20,7 @@ class _Observed:
         self._advances = collections.deque([0, 0], maxlen=2)
         self._counter: int | None = None  # in the script's last step
         self.scheduler = scheduler
-        self.missed_steps = 0  # negative if the job has lost steps
+        self.missed_steps = 0  # negative if it is ahead of the job's
 
     @property
     def counter(self) -> int:
@@ -44,14 +42,11 @@ class _Observed:
                 self.missed_steps = 0
         self._counter = self.counter
 
-    def catch_up(self, steps: int | None) -> None:
-        if not (self.ticks and self.missed_steps):
+    def catch_up(self) -> None:
+        if not self.ticks or self.missed_steps <= 0:
             return
-        if self.missed_steps > 0:
-            advance(self.scheduler, self.ticks * self.missed_steps)
-            self.missed_steps = 0
-        elif steps and self.counter == steps and isinstance(self.scheduler, _REWINDABLE):
-            self.scheduler.last_epoch -= 1  # the job repeats lost steps beyond the schedule's end
+        advance(self.scheduler, self.ticks * self.missed_steps)
+        self.missed_steps = 0
         if self._counter is not None:
             self._counter = self.counter
 
@@ -112,7 +107,7 @@ class Schedulers:
     def _move_to(self, step: int) -> None:
         for one in self._observed:
             one.missed_steps += step - self.step
-            one.catch_up(self._steps)
+            one.catch_up()
         self.step = step
 
 

@@ -612,10 +612,6 @@ class Site:
         self._unstepped = []
         with self._communicating():
             self._data.check_use()
-        self._count_step()
-
-    def _count_step(self) -> None:
-        with self._communicating():
             self._driver.after_step()
             self._finish_if_due()
             self._data.after_step()

@@ -118,6 +118,8 @@ class MasterWeights:
         self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
         self._find()
+        # Those of a checkpoint may equal the parameters only after the first step.
+        self._state_counts: tuple[int, int] | None = None
 
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
@@ -162,6 +164,10 @@ class MasterWeights:
                     "values; if the optimizer has replaced its tensors, for example in "
                     "load_state_dict, update the mapping"
                 )
+
+    def all_copies(self) -> list[torch.Tensor]:
+        """Return the master weights and any duplicates of them."""
+        return [copy for copies in self._copies.values() for copy in copies]
 
     def copy_to_parameters(self) -> None:
         for name, (master, *duplicates) in self._copies.items():

@@ -223,7 +223,7 @@ def _attach_to_data_loader(loader: Any, source: Source, undo: contextlib.ExitSta
 def _split_batches(
     source: Source, length: int | None, iterate: Callable[[], Iterator[Any]]
 ) -> Iterator[Any]:
-    reads_ahead = source.accumulation_steps > 1 or source.distribution is Distribution.TURNS
+    reads_ahead = source.accumulation_steps > 1 or source.distribution is not Distribution.PARTS
 
     def batches() -> Iterator[Any]:
         return map(copied, iterate()) if reads_ahead else iterate()

@@ -212,7 +212,8 @@ class SiteModel(Model):
         self._replica.repair_statistics()
         self._own = self._snapshot()
         self._final.restore()
-        self._write_shared(self._flatten(self._replica.parameters))
+        self._write_shared(self._flatten(self._replica.weights()))
+        self._replica.update_parameters()
         self.step = self._ranks.broadcast(self.step)
 
     @torch.no_grad()
@@ -226,8 +227,7 @@ class SiteModel(Model):
         own.restore()
 
     def keep_final(self) -> None:
-        layers = self._replica.statistics().values()
-        self._final = Snapshot([tensor for tensors in layers for tensor in tensors.values()], None)
+        self._final = Snapshot(self._statistics(), None)
         self.load_final()
 
     @torch.no_grad()
@@ -338,7 +338,13 @@ class SiteModel(Model):
 
     def _snapshot(self) -> Snapshot:
         _shards.reshard(self._replica.module)
-        return Snapshot(list(self._replica.parameters.values()), self._ranks)
+        tensors = list(self._replica.parameters.values())
+        for masters in self._replica.masters:
+            tensors += masters.all_copies()
+        return Snapshot(tensors + self._statistics(), self._ranks)
+
+    def _statistics(self) -> list[torch.Tensor]:
+        return [one for layers in self._replica.statistics().values() for one in layers.values()]
 
     def _view(self, role: Role) -> FlatView:
         if not self._views:

@@ -26,6 +26,7 @@ class Snapshot:
                 ranks is None
                 or ranks.size == 1
                 or hasattr(tensor, "device_mesh")
+                or tensor.device != tensors[0].device  # such as offloaded master weights
                 or local.numel() < PIECE // 16
             ):
                 self._saved.append((tensor, ..., None, _to_host(local)))

@@ -134,7 +134,6 @@ def train(model, sequences, collator, arguments):
         batch_size=arguments.batch_size,
         steps=arguments.steps,
         state=saved.get("site"),
-        lockstep=True,
     )
 
     indices = batches_from(site.step, sequences, arguments.batch_size)

@@ -191,7 +191,6 @@ def main():
         state=saved.get("site"),
         steps=arguments.epochs * len(loader),
         steps_per_epoch=len(loader),
-        lockstep=True,
     )
 
     for epoch in range(arguments.resume, arguments.epochs):

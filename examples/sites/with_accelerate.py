@@ -45,7 +45,8 @@ while not site.finished:
         optimizer.zero_grad()
         if site.finished:
             break
-    accelerator.save_state(arguments.out)  # stores the shared model
+    with site.shared_model():
+        accelerator.save_state(arguments.out)
 site.end()  # all sites now hold the same model
 accelerator.save_state(arguments.out)
 accelerator.print(f"step {site.step}: accuracy {task.accuracy(model, test):.1%}")

@@ -100,7 +100,6 @@ def training(
         sparse(codec),
         batch_size=1,
         per="process",
-        lockstep=True,
         state_location=location,
     ):
         yield model[0], optimizer
@@ -127,7 +126,7 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
         model.register_comm_hook(state, comm_hook)
         end = state.session.end
     else:
-        end = Site(model, optimizer, method, batch_size=1, per="process", lockstep=True).end
+        end = Site(model, optimizer, method, batch_size=1, per="process").end
     model(pattern * (2 * dist.get_rank() + 1)).backward()
     optimizer.step()
     end()

@@ -91,7 +91,7 @@ class Tacit(Side):
     is.
     """
 
-    def start(self, model, optimizer, scaler, state):
+    def start(self, model, optimizer, state):
         s = self.s
         options = {
             "method": tacit.LocalSGD(period=s.period)
@@ -111,8 +111,6 @@ class Tacit(Side):
             optimizer,
             batch_size=8,
             port=free_port() if s.sites or s.is_one_site else None,
-            lockstep=True,
-            scaler=scaler,
             state=state,
             **{} if s.is_one_site else options,
         )
@@ -129,7 +127,7 @@ class Tacit(Side):
 class Reference(Side):
     """Starts from rank 0's model. Buffers then stay local until the end."""
 
-    def start(self, model, optimizer, scaler, state):
+    def start(self, model, optimizer, state):
         self.model, self.parameters = model, [p for p in model.parameters() if p.requires_grad]
         # `updates` counts the steps since the last average.
         self.steps, self.updates = state or (0, 0)
@@ -279,7 +277,7 @@ def train(s, side, log, start=0, checkpoint=None):
         part.load_state_dict(values)
     if s.compile and s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
-    forward = side.start(forward, optimizer, scaler, state)
+    forward = side.start(forward, optimizer, state)
     if s.compile and not s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
 

@@ -155,14 +155,13 @@ class TestExamples:
         outputs = [torchrun(*command, "--steps=25", cwd=tmp_path, second_cwd=other, ranks=1)]
         # As if the first host had been killed before saving its own.
         (tmp_path / "finetuned/checkpoint.pt").unlink()
-        # About 20; hosts are not in lockstep.
-        saved_step = torch.load(other / "finetuned/checkpoint.pt")["site"]["samples"] // 8
+        saved_step = torch.load(other / "finetuned/checkpoint.pt")["site"]["script_samples"] // 8
         outputs.append(torchrun(*command, "--steps=60", cwd=tmp_path, second_cwd=other, ranks=1))
         first, second = (
             float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
         )
         step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
-        assert saved_step > 0 and int(step) == saved_step + 1
+        assert saved_step == 20 and int(step) == saved_step + 1
         assert float(loss) < first + 0.5 and second < first < 4
         AutoTokenizer.from_pretrained(tmp_path / "finetuned/model")
 

@@ -82,7 +82,7 @@ def train_sharded(methods, backend=None):
             model = make_model()
             for part in (model[0], model):
                 fully_shard(part, mesh=mesh)
-            run = Run(method, model, steps=STEPS, backend=backend, lockstep=True).train(11)
+            run = Run(method, model, steps=STEPS, backend=backend).train(11)
             with torch.no_grad():  # a forward pass leaves layers gathered
                 model(torch.ones(1, 10))
                 with run.site.shared_model():
@@ -107,7 +107,7 @@ def overflow_in_one_shard(method, max_norm):
     optimizer = make_optimizer(model)
     with torch.no_grad():
         loss_of(model, 0)
-    run = Run(method, model, optimizer, backend=None, lockstep=True, max_norm=max_norm).train(1)
+    run = Run(method, model, optimizer, backend=None, max_norm=max_norm).train(1)
     if rank() == 1:
         model[0].weight.grad.to_local()[0, 0] = torch.inf
     optimizer.step()
@@ -144,7 +144,7 @@ def train_without_launcher():
 def overflow(method, **settings):
     """Train with GradScaler and two overflows on rank 1. Return the model before end()."""
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
-    run = Run(method, scaler=scaler, **settings)
+    run = Run(method, **settings)
     with run.site:
         for step in range(STEPS):
             run.optimizer.zero_grad()

@@ -5,6 +5,7 @@ Triton's run in its interpreter, which needs a process of their own.
 
 import collections
 import ctypes
+import functools
 import itertools
 import os
 import re
@@ -20,6 +21,7 @@ from torch.utils._pytree import tree_leaves
 from tacit import selftest
 from tacit._ffi._callbacks import Pass, Rows, SparseTerm
 from tacit._ffi._native import MethodFlag
+from tacit.torch import Options
 from tacit.torch._device import _staging
 from tacit.torch._device._kernels import HostKernels, kernels_for
 from tacit.torch._device._stopwatch import Stopwatch
@@ -27,8 +29,7 @@ from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Matrix, Piece, Update
 from tacit.torch._replica._ranks import Ranks
 from tacit.torch._replica._replica import Replica
-from tacit.torch._sites._model import SiteModel
-from tacit.torch._sites._state import Offer
+from tacit.torch._sites._model import SiteModel, _PassStorage
 
 torch.set_num_threads(1)  # the tests share the cores
 CPU = torch.device("cpu")
@@ -236,9 +237,9 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
         optimizer.state.update(
             {p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()}
         )
-        model = SiteModel(
-            Replica(module, [optimizer], None), Ranks(), MethodFlag.LOOKAHEAD, 0, None
-        )
+        script = mock.Mock(replica=Replica(module, [optimizer]), options=Options())
+        script.launch.ranks = Ranks()
+        model = SiteModel(script, MethodFlag.LOOKAHEAD)
     size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)
     terms = (SparseTerm * 4)(
@@ -260,7 +261,7 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
         )
     )
     for _ in range(2):  # the second round also removes the first one's lookahead
-        model.state.next_send = Pass(
+        request = Pass(
             own=terms,
             own_count=1,
             mean=terms,
@@ -272,7 +273,7 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             matrix_count=2,
         )
         with CountingDevice() as device, mock.patch.object(_triton, "_launch") as launch:
-            model.exchange(Offer(gives=True))
+            model.serve(functools.partial(_PassStorage(model).run_pass, ctypes.pointer(request)))
     print(device.counts, launch.call_count)
     assert (
         size > 124e6

@@ -2,10 +2,6 @@
 sites' gradients differ.
 """
 
-import statistics
-import time
-from unittest import mock
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -14,8 +10,6 @@ from torch.distributed.tensor import distribute_tensor
 
 import job
 import tacit.torch
-from tacit.torch._sites._thread import SiteThread
-from training import rank
 
 ROWS, STEPS, LR = 41, 60, 1e-5
 METHOD = tacit.Recipe("auto", schedule="every(1)", global_codec="sparse(density=1, bits=4)")
@@ -41,9 +35,7 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
         fully_shard(model, mesh=mesh["shard"])
     optimizer = torch.optim.Adam(model.parameters(), LR)
     per = "host" if is_sharded else "process"
-    with tacit.torch.Site(
-        model, optimizer, METHOD, batch_size=1, per=per, lockstep=True, **options
-    ):
+    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, per=per, **options):
         for weights in model.parameters():
             is_own = torch.arange(len(weights)) % 2 == mesh.get_coordinate()[0]
             gradient = torch.where(is_own, -1, 0.01)[:, None].repeat(1, 16)
@@ -71,31 +63,3 @@ def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(ranks, option
     assert all(other == first for other in others)
     assert embedding + output == pytest.approx([STEPS] * 2 * ROWS, rel=0.15)
     assert hidden == pytest.approx([0] * 20, abs=1)
-
-
-def shares_of_a_fast_site():
-    """Return this site's share of the mean moment in each round.
-
-    Rank 0 is four times as fast as rank 1.
-    """
-    model, shares, run_pass = torch.nn.Embedding(ROWS, 16), [], SiteThread._run_pass
-
-    def record(thread, request):
-        shares.extend(matrix.share for matrix in request.matrices[: request.matrix_count])
-        return run_pass(thread, request)
-
-    model.weight.grad, optimizer = torch.ones(ROWS, 16), torch.optim.Adam(model.parameters(), LR)
-    step_s = 0.2 if rank() else 0.05
-    with (
-        mock.patch.object(SiteThread, "_run_pass", record),
-        tacit.torch.Site(model, optimizer, batch_size=1, per="process"),
-    ):
-        for _ in range(round(1.6 / step_s)):
-            time.sleep(step_s)
-            optimizer.step()
-    return shares
-
-
-def test_row_weights_apply_in_the_rounds_that_a_slow_site_misses():
-    shares = job.run("row_weights_test.shares_of_a_fast_site", 2)[0]
-    assert len(shares) > 8 and 0.5 < statistics.median(shares) < 0.95

@@ -504,11 +504,6 @@ def test_ranks_that_finish_together_need_no_end(tmp_path):
 def resume_with_statistics():
     run = Run(method := tacit.LocalSGD(period=100), make_model(norm=True)).train(5)
     own, saved = copy.deepcopy(run.model.state_dict()), [run.checkpoint()]
-    with (
-        pytest.raises(tacit.ConfigError, match="all ranks must call"),
-        run.site.shared_model(only_rank_0=True),
-    ):
-        pass
     run.end()
     for expected in (own, saved[0]["model"]):
         with Run(method, model := make_model(norm=True), checkpoint=saved[0]).site:
@@ -731,7 +726,7 @@ def test_momentum_of_matrix_only_optimizers_can_be_averaged(model):
 
     inner = MatrixOnly([model[0].weight, model[2].weight], 0.1, momentum=0.9)
     with Run("local", model, inner, optimizer_state="average").train(7).site as site:
-        assert site._driver._state_names == ["momentum_buffer"]
+        assert site._driver.model.state_names == ["momentum_buffer"]
 
 
 def test_rebinding_an_array_instead_of_updating_it_warns():

@@ -40,21 +40,21 @@ def last(records, key):
     return [record[key] for record in records if record["type"] == "metrics"][-1]
 
 
-def test_a_slow_site_holds_up_only_methods_in_lockstep(tmp_path):
-    for method, slowdown in (("auto", 1), ("local", 1), ("gossip-pga", 4)):
-        times = [
-            last(simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=10)")[0], "time_s")
-            for speeds in ([1], [1, 1, 0.25])
-        ]
-        assert times[1] / times[0] == pytest.approx(slowdown, rel=0.03), method
+@pytest.mark.parametrize("method", ["auto", "local", "gossip-pga"])
+def test_a_slow_site_gets_a_smaller_part_of_the_batch(tmp_path, method):
+    def time_of_second_half(speeds):
+        flag = f"--log-every={STEPS // 2}"
+        records = simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=10)", flag)[0]
+        times = {one["step"]: one["time_s"] for one in records if one["type"] == "metrics"}
+        return times[STEPS] - times[STEPS // 2]
+
+    slowdown = time_of_second_half([1, 1, 0.4]) / time_of_second_half([1])
+    assert slowdown == pytest.approx(3 / 2.4, rel=0.03)
 
 
 @pytest.mark.parametrize("method", ["gossip-pga", "gossip-aga", "lupa", "adpsgd", "a2sgd"])
-def test_sites_in_lockstep_reach_the_model_of_ranks(tmp_path, method):
-    assert (
-        simulate(tmp_path, method, "sites=[1, 2, 3]")[1]
-        == simulate(tmp_path, method, "sites=[]")[1]
-    )
+def test_equal_sites_reach_the_model_of_ranks(tmp_path, method):
+    assert simulate(tmp_path, method, "sites=[1]")[1] == simulate(tmp_path, method, "sites=[]")[1]
 
 
 def test_auto_weights_each_sample_equally(tmp_path):

@@ -15,8 +15,7 @@ import data_scripts
 import job
 import tacit.torch
 from sites import free_port, wait_until
-from tacit.torch._sites._batches import Selection
-from tacit.torch._sites._division import Plan
+from tacit.torch._sites._batches import Portion, Selection
 
 
 def samples_of(*records):
@@ -223,6 +222,32 @@ def test_the_processes_of_a_launch_take_the_batches_of_one_order_in_turn():
     assert sorted(itertools.chain(*first[0][:2], *second[0][:2])) == list(range(48))
 
 
+def grow_batch(directory, kind, **options):
+    """Return the job's step and the batch of each step. Site b is slower."""
+    torch.seed()
+    model, optimizer = make_script()
+    source = DataLoader(range(48), 6, shuffle=True) if kind == "loader" else reused_buffer()
+    records = []
+    with tacit.torch.Site(model, optimizer, batch_size=6, batch="grow", **options) as site:
+        for batch in site.shard(source):
+            time.sleep(0.1 if directory.endswith("b") else 0)
+            optimizer.step()
+            records.append((site.step, batch.tolist()))
+        assert site.finished and site.samples == 6 * site.step
+    return records
+
+
+@pytest.mark.parametrize(("kind", "steps"), [("loader", 8), ("reused buffer", 4)])
+def test_sites_with_a_grown_batch_take_every_step_with_different_batches(cluster, kind, steps):
+    cluster.options |= {"kind": kind, "steps": steps, "min_sites": 2}
+    sites = [cluster.add(name, program="site_data_test.grow_batch") for name in "ab"]
+    first, second = map(dict, cluster.results(sites))
+    assert list(first) == list(second) == list(range(1, steps + 1))
+    samples = [sample for step in first for sample in first[step] + second[step]]
+    assert len(samples) == 12 * steps
+    assert sorted(samples[:48]) == sorted(samples[-48:]) == list(range(48))
+
+
 def zip_loaders(directory=None, validates=False, **options):
     """Return each step's batches from two loaders, as a site if there is a directory."""
     torch.manual_seed(1)
@@ -339,7 +364,7 @@ def test_the_order_follows_a_state_that_is_restored_before_the_first_batch(clust
 
 def test_a_batch_is_not_split_along_time():
     selection = Selection()
-    selection.portion = Plan(True, [1, 1]).portion(0)
+    selection.portion = Portion(splits=True, total=2, sites=2)
     with pytest.raises(tacit.ConfigError, match="put the samples first"):
         selection.split(torch.zeros(12, 16), 16)
 

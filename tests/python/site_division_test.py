@@ -16,50 +16,42 @@ import torch
 import job
 import tacit.torch
 from sites import free_port, wait_until
-from tacit.torch._sites._division import Batch, Plan, best_plan, better_plan
+from tacit.torch._sites._batches import Portion
+
+
+def portions(splits, parts):
+    bounds = itertools.pairwise(itertools.accumulate(parts, initial=0))
+    return [
+        Portion(splits, start, stop, sum(parts), site, len(parts))
+        for site, (start, stop) in enumerate(bounds)
+    ]
 
 
 @pytest.mark.parametrize(
-    ("batch", "speeds", "splits", "parts"),
+    ("micro_batches", "groups", "splits", "parts"),
     [
-        (Batch(4, 8), [1, 1], False, [2, 2]),
-        (Batch(1, 8), [1, 1], True, [4, 4]),
-        (Batch(3, 8), [1, 1], True, [4, 4]),
-        (Batch(3, 1), [1, 1], False, [2, 1]),
-        (Batch(7, 8), [3, 3, 1], False, [3, 3, 1]),
-        (Batch(2, 8), [1] * 4, True, [2] * 4),
-        (Batch(1, 64, prefers_pairs=True), [1] * 3, True, [11, 11, 10]),
-        (Batch(1, 4, prefers_pairs=True), [1] * 3, True, [2, 1, 1]),
-        (Batch(1, 4), [100, 1, 1], True, [2, 1, 1]),
+        (4, 8, False, [2, 2]),
+        (3, 8, True, [4, 4]),
+        (3, 1, False, [2, 1]),
+        (7, 8, False, [3, 3, 1]),
+        (1, 64, True, [11, 11, 10]),
+        (1, 4, True, [2, 1, 1]),
     ],
 )
-def test_a_plan_covers_the_batch_once_and_prefers_whole_micro_batches(batch, speeds, splits, parts):
-    plan = best_plan(batch, speeds)
-    assert plan == (splits, parts)
+def test_portions_cover_each_micro_batch_once(micro_batches, groups, splits, parts):
     covered = [
         cell
-        for portion in map(plan.portion, range(len(speeds)))
-        for cell in itertools.product(
-            portion.micro_batches(batch.micro_batches), portion.groups(batch.groups)
-        )
+        for portion in portions(splits, parts)
+        for cell in itertools.product(portion.micro_batches(micro_batches), portion.groups(groups))
     ]
-    assert sorted(covered) == list(
-        itertools.product(range(batch.micro_batches), range(batch.groups))
-    )
+    assert sorted(covered) == list(itertools.product(range(micro_batches), range(groups)))
 
 
 @pytest.mark.parametrize("parts", [[4, 4], [14, 1, 1], [1, 14, 1], [5, 1, 1, 9]])
 def test_a_batch_of_any_size_is_covered_once(parts):
     for size in range(len(parts), 40):
-        rows = [Plan(True, parts).portion(site).groups(size) for site in range(len(parts))]
+        rows = [portion.groups(size) for portion in portions(True, parts)]
         assert all(rows) and list(itertools.chain(*rows)) == list(range(size))
-
-
-def test_equal_sites_recover_from_an_uneven_plan_despite_a_fixed_cost_per_step():
-    plan = Plan(True, [29, 3])
-    while better := better_plan(plan, Batch(1, 32), [parts / (8 + parts) for parts in plan.parts]):
-        plan = better
-    assert max(plan.parts) < 20
 
 
 def regression():
@@ -127,6 +119,32 @@ def test_two_sites_reach_the_loss_of_the_unmodified_script(cluster):
         "assuming that it would still compute",
     ):
         assert text in sites[0].output
+
+
+def descend_on_samples(directory, method, **options):
+    """Decrease each sample's own weight with a mean loss. Return the batches and the weights."""
+    model = torch.nn.ParameterList([torch.zeros(96)])
+    optimizer = torch.optim.SGD(model.parameters(), 12)
+    batches = []
+    with tacit.torch.Site(model, optimizer, method, batch_size=12, steps=8, **options) as site:
+        for batch in site.shard(torch.utils.data.DataLoader(range(96), 12)):
+            batches.append(batch.tolist())
+            optimizer.zero_grad()
+            model[0][batch].mean().backward()
+            site.report_loss(1)
+            optimizer.step()
+    return batches, model[0].tolist()
+
+
+# Gossip mixes with the weights of its topology, whatever the parts are.
+@pytest.mark.parametrize(("method", "multiple"), [("gossip-pga", 3), ("lupa", 4), ("parallel", 4)])
+def test_any_method_divides_the_batch_and_weights_all_samples_equally(cluster, method, multiple):
+    cluster.options |= {"method": method, "min_sites": 2, "part_multiple": multiple}
+    sites = [cluster.add(name, program="site_division_test.descend_on_samples") for name in "ab"]
+    (first, weights), (second, other_weights) = cluster.results(sites)
+    assert list(map(len, first)) == 8 * [2 * multiple]
+    assert [a + b for a, b in zip(first, second)] == torch.arange(96).view(8, 12).tolist()
+    assert weights == other_weights == pytest.approx(96 * [-1], rel=1e-5)
 
 
 def move_a_scalar(directory, **options):
@@ -203,7 +221,7 @@ def train_with_counter(
     while True:
         step, accumulation_steps = site.step, site.accumulation_steps
         if step % 40 == 0:
-            with site.shared_model(synchronize=True):
+            with site.shared_model():
                 evaluated.append(step)
                 # Best at 280 or 320, by chance.
                 metric = site.agree(abs(step - 300) / 100 + os.getpid() * step % 7 / 1000)
@@ -269,13 +287,12 @@ def test_a_stalled_site_is_replaced_and_then_skips_ahead(cluster):
         cluster.add(
             name,
             program="site_division_test.train_with_counter",
-            min_sites=2,
             stall_timeout_s=3,
             stalls_at=step,
         )
-        for name, step in (("a", 50), ("b", None))
+        for name, step in (("a", None), ("b", 170))
     ]
-    stalled, other = cluster.results(sites)
+    other, stalled = cluster.results(sites)
     assert len(stalled["sizes"]) < len(other["sizes"]) == 400 and stalled["loss"] == other["loss"]
     assert max(other["sizes"]) == 14 == stalled["sizes"][-1] + other["sizes"][-1]
 
@@ -407,17 +424,14 @@ def test_local_sites_share_a_model_over_a_limited_link(tmp_path):
 
 
 def step_from(directory, first_step, **options):
-    """Return the final weight, which only step 0 changes.
-
-    That step waits until the other site is training.
-    """
-    weight, trains = torch.nn.Parameter(torch.zeros(64)), pathlib.Path(directory).parent / "trains"
+    """Return the final weight, which only the steps before step 1000 change."""
+    weight = torch.nn.Parameter(torch.zeros(64))
     optimizer = torch.optim.SGD([weight], 0.1)
     site = tacit.torch.Site(
         torch.nn.ParameterList([weight]),
         optimizer,
         batch_size=8,
-        steps=200,
+        steps=1050,
         state={"samples": 8 * first_step, "job_name": "job"},
         **options,
     )
@@ -425,13 +439,7 @@ def step_from(directory, first_step, **options):
     pathlib.Path(directory, "ready").touch()
     while not site.finished:
         next_batch()
-        weight.grad = torch.full_like(weight, site.step == 0)
-        if site.step == 0:
-            wait_until(trains.exists, 60)
-            with site.shared_model():  # receives the other site's model
-                pass
-        elif site.step > 150:
-            trains.touch()
+        weight.grad = torch.full_like(weight, site.step < 1000)
         time.sleep(0.05)
         optimizer.step()
     site.end()
@@ -442,6 +450,5 @@ def step_from(directory, first_step, **options):
 def test_an_early_step_does_not_change_a_more_advanced_model(cluster):
     first = cluster.add("a", program="site_division_test.step_from", first_step=0)
     wait_until((first.directory / "ready").exists, 60, cluster.describe)
-    assert cluster.results(
-        [first, cluster.add("b", program="site_division_test.step_from", first_step=100)]
-    ) == [0, 0]
+    second = cluster.add("b", program="site_division_test.step_from", first_step=1000)
+    assert cluster.results([first, second]) == [0, 0]

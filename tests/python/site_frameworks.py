@@ -10,6 +10,7 @@ import pathlib
 import signal
 import time
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -159,11 +160,12 @@ def resume_trainer(directory, **options):
     )
     result["epochs until the early stop"] = (len(seen) - len(result["seen"])) // 400
     train([Interruption(), SiteCallback(**options)])
-    train(
-        [SiteCallback(batch="grow", **options)],
-        f"{directory}/checkpoint-50",
-        gradient_accumulation_steps=2,
-    )
+    with pytest.raises(tacit.ConfigError, match="resumes at step 50, but the job is at step 25"):
+        train(
+            [SiteCallback(batch="grow", **options)],
+            f"{directory}/checkpoint-50",
+            gradient_accumulation_steps=2,
+        )
     return result
 
 
@@ -217,7 +219,7 @@ def terminate_lightning(directory, **options):
 def save_with_accelerate(directory, **options):
     """Save on the main process alone, with a hook like that of diffusers.
 
-    Return whether the hook got the shared model.
+    Return whether the hook got the site's own weights, and the shared ones within `shared_model`.
     """
     from accelerate import Accelerator, InitProcessGroupKwargs
 
@@ -244,8 +246,11 @@ def save_with_accelerate(directory, **options):
         if accelerator.is_main_process:
             accelerator.save_state(directory)
     own = model.module.bias.tolist()
+    with site.shared_model():
+        if accelerator.is_main_process:
+            accelerator.save_state(directory)
     site.end()
-    return accelerator.is_main_process and saved[-1] == initial != own
+    return saved[-2:] == [own, initial] and initial != own
 
 
 def train_with_trl(directory, kind, **options):

@@ -19,6 +19,10 @@ from sites import wait_until
 EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/sites"
 
 
+def started_at(output):
+    return int(re.findall(r"has started job \S+ at step (\d+)", output)[-1])
+
+
 def are_equal(first, *others):
     return all(
         first.keys() == other.keys() and all(torch.equal(first[key], other[key]) for key in first)
@@ -104,7 +108,9 @@ def test_trl_divides_its_data_and_logs_the_job_to_tensorboard(cluster, kind):
 
 @pytest.mark.full
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
-def test_a_late_site_follows_the_epochs_and_selects_the_same_model(cluster, framework):
+@pytest.mark.parametrize("batch", ["divide", "grow"])
+def test_a_late_site_follows_the_epochs_and_selects_the_same_model(cluster, framework, batch):
+    cluster.options["batch"] = batch
     sites = [cluster.add(name, program=f"site_frameworks.select_with_{framework}") for name in "ab"]
     first, late = cluster.results(sites)
     assert first["evaluated"] == list(range(20, 221, 20)), cluster.describe()
@@ -159,9 +165,6 @@ def test_lightning_keeps_the_order_of_its_loader(cluster):
 def test_a_trainer_resumes_within_an_epoch_and_stops_early(cluster):
     (result,) = cluster.results([cluster.add("a", program="site_frameworks.resume_trainer")])
     assert result == {"seen": list(range(400)), "epochs until the early stop": 2}
-    assert re.findall(
-        r"resumes at step (\d+) of (\d+), but the job is at step (\d+)", cluster.sites["a"].output
-    ) == [("50", "50", "25")]
 
 
 @pytest.mark.full
@@ -181,7 +184,7 @@ def test_a_lightning_site_handles_sigterm_like_any_other(cluster):
     assert "has received SIGTERM, and leaves the job" in site.output
 
 
-def test_accelerate_saves_the_shared_model_from_the_main_process_alone(cluster):
+def test_accelerate_saves_from_the_main_process_alone(cluster):
     sites = [
         cluster.add(name, ranks=2, program="site_frameworks.save_with_accelerate", min_sites=2)
         for name in "ab"
@@ -221,7 +224,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
         "a", ranks=2 if script == "with_fsdp.py" or batch == "divide" else 1, program=program(1200)
     )
     ranks = first.ranks + (batch == "grow")
-    second = cluster.add("b", ranks=ranks, program=program(1200 * first.ranks // ranks))
+    second = cluster.add("b", ranks=ranks, program=program(1200))
     for output in cluster.results([first, second]):
         assert float(re.findall(r"accuracy ([\d.]+)%", output)[-1]) > 90
         assert "learning rate at step" not in output
@@ -229,10 +232,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
 
     first.program = [EXAMPLES / script, "--steps=1500"]
     output = cluster.results([first.start()])[0]
-    samples = int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) / (
-        1200 * 32 * first.ranks
-    )
-    assert samples >= 1 if batch == "grow" else samples == pytest.approx(1, abs=0.05)
+    assert started_at(output) == 1200
 
 
 @pytest.mark.full
@@ -265,9 +265,7 @@ def test_trainer_example(cluster, tmp_path):
     sites[1].program = [*program, "--sequences=2400"]
     cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
     output = cluster.results([sites[1].start()])[0]
-    assert int(re.findall(r"has started job \S+ at sample (\d+)", output)[-1]) == pytest.approx(
-        2000, rel=0.05
-    )
+    assert started_at(output) == 125
 
 
 def ray_workers(site):
@@ -287,7 +285,7 @@ def test_ray_restarts_a_first_site_without_a_checkpoint_into_its_job(cluster):
     wait_until(lambda: "waiting to start" in first.output, 300, cluster.describe)
     os.kill(max(ray_workers(first)), signal.SIGKILL)
     wait_until(lambda: first.output.count("has started job") == 2, 300, cluster.describe)
-    assert len(set(re.findall(r"has started job (\S+) at sample 0", first.output))) == 1
+    assert len(set(re.findall(r"has started job ([^\s,]+)", first.output))) == 1
 
 
 @pytest.mark.full

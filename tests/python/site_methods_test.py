@@ -1,4 +1,4 @@
-"""Compares sites in lockstep with the simulator, and tests how they handle faults."""
+"""Compares sites with the simulator, and tests how they handle faults."""
 
 import json
 import os
@@ -94,9 +94,8 @@ def fit_quadratic(
         optimizer,
         tacit.Recipe(**recipe),
         batch_size=6 // (ranks or 1),
-        steps=3 * STEPS,
+        steps=STEPS,
         min_sites=3,
-        lockstep=True,
         **options,
     ) as site:
         for _ in range(STEPS):
@@ -141,26 +140,21 @@ def simulate(directory, base, **keys):
 
 
 def train_sites(cluster, recipe, options):
-    """Like `simulate`. The sites join one by one, because a topology depends on their order."""
+    """Like `simulate`."""
     for index, extra in enumerate(options):
-        site = cluster.add(
+        cluster.add(
             "abc"[index],
             program="site_methods_test.fit_quadratic",
             index=index,
             recipe=recipe,
             **extra,
         )
-        wait_until(
-            lambda site=site: "at sample 0" in site.output or not site.is_running(),
-            60,
-            cluster.describe,
-        )
     results = [site.result() for site in cluster.sites.values()]
     assert all(results), cluster.describe()
     first, *others = map(torch.load, cluster.directory.glob("*/model-*.pt"))
     assert all(torch.equal(first, other) for other in others) and {
         ranks[0][1] for ranks in results
-    } == {3 * STEPS}
+    } == {STEPS}
     return first, np.mean([ranks[0][0] for ranks in results], 0).tolist()
 
 
@@ -237,7 +231,7 @@ def test_the_padding_of_a_tiny_tensor_equals_parameters_that_stay_zero(cluster, 
 @pytest.mark.parametrize(
     "method", [*PAPERS, pytest.param("streaming-diloco", marks=pytest.mark.full)]
 )
-def test_sites_in_lockstep_survive_a_kill_and_a_rejoin(cluster, method):
+def test_sites_survive_a_kill_and_a_rejoin(cluster, method):
     cluster.options["record_every"] = 1  # including the step whose round is aborted
     *others, third = sites = [
         cluster.add(name, method=method, steps=10**5, step_s=0.003, one_cycle=False)
@@ -254,14 +248,14 @@ def test_sites_in_lockstep_survive_a_kill_and_a_rejoin(cluster, method):
     assert cluster.check_shared_models() > 0
 
 
-def test_a_stalled_site_leaves_a_job_in_lockstep_and_returns(cluster):
+def test_a_stalled_site_leaves_a_job_and_returns(cluster):
     first, second = sites = [cluster.add(name, method="a2sgd", stall_timeout_s=2) for name in "ab"]
     cluster.await_training(*sites)
     (first.directory / "pause").touch()
     cluster.await_training(second)
     (first.directory / "pause").unlink()
     cluster.await_training(*sites)
-    assert "its script has stalled" in first.output
+    assert "has been dropped and will rejoin" in first.output
     cluster.finish(*sites)
 
 
@@ -277,9 +271,9 @@ def pause_together(directory, **options):
     return site.samples
 
 
-def test_sites_in_lockstep_may_all_evaluate_for_long(cluster):
+def test_sites_may_all_evaluate_for_long(cluster):
     sites = [cluster.add(name, program="site_methods_test.pause_together") for name in "ab"]
-    assert all(site.result() == [6] and "dropped" not in site.output for site in sites), (
+    assert all(site.result() == [3] and "dropped" not in site.output for site in sites), (
         cluster.describe()
     )
 

@@ -33,7 +33,7 @@ def normalized_model():
 def train_on_bad_batches(directory, bad_steps, skips, **options):
     """Return the shared model right after each bad batch, and the final one.
 
-    The script may skip such steps, like GradScaler.
+    The script may skip such steps.
     """
     model, saved = normalized_model(), []
     optimizer = torch.optim.AdamW(model.parameters())
@@ -72,6 +72,32 @@ def test_bad_batches_spoil_no_running_statistics(cluster, method, skips):
     assert (
         "running statistics are not finite" if skips else "the update of site b"
     ) in second.output
+
+
+def overflow_once(directory, method, fused, **options):
+    """Return the job's steps, the loss scale and the final weights. Only site b overflows."""
+    model = torch.nn.ParameterList([torch.zeros(2)])
+    optimizer = torch.optim.SGD(model.parameters(), 1, fused=fused)
+    scaler = torch.amp.GradScaler("cpu", init_scale=8)
+    steps = []
+    with tacit.torch.Site(model, optimizer, method, batch_size=1, steps=6, **options) as site:
+        for step in range(6):
+            factor = torch.inf if step == 2 and directory.endswith("b") else 1
+            optimizer.zero_grad()
+            scaler.scale(factor * model[0].sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            steps.append(site.step)
+        assert site.finished
+    return steps, scaler.get_scale(), model[0].tolist()
+
+
+@pytest.mark.parametrize("fused", [False, True])
+@pytest.mark.parametrize(("method", "weight"), [("local", -5.5), ("parallel", -6)])
+def test_an_overflow_on_one_site_counts_as_a_step(cluster, method, weight, fused):
+    cluster.options |= {"method": method, "fused": fused, "min_sites": 2}
+    sites = [cluster.add(name, program="site_scripts_test.overflow_once") for name in "ab"]
+    assert cluster.results(sites) == [[[1, 2, 3, 4, 5, 6], scale, 2 * [weight]] for scale in (8, 4)]
 
 
 def train_ranks_on_a_bad_batch():
@@ -161,7 +187,7 @@ def test_a_schedule_receives_the_length_of_the_run(cluster):
         for name in "ab"
     ]
     assert all(site.result() for site in sites), cluster.describe()
-    assert cluster.finish(*sites)[0]["samples"] >= 400 * 16
+    assert cluster.finish(*sites)[0]["samples"] == 400 * 16
 
 
 def test_a_site_keeps_its_own_tensors_off_the_default_device():
@@ -253,6 +279,44 @@ def test_the_final_model_keeps_its_running_statistics(caplog):
     with site.shared_model():
         assert values_of(model) == final != own
     assert values_of(model) == own
+
+
+def test_weights_that_are_loaded_for_an_evaluation_leave_no_running_statistics_behind():
+    model = normalized_model()
+    other = normalized_model()
+    other(torch.randn(4, 8))
+    own = values_of(model)
+    with lone_site(model, torch.optim.SGD(model.parameters())) as site:
+        with site.shared_model():
+            model.load_state_dict(other.state_dict())
+        assert values_of(model) == own
+
+
+@pytest.mark.parametrize("base", ["auto", "local"])
+def test_the_master_weights_of_a_checkpoint_match_its_model(base):
+    model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
+    optimizer = MasterSGD(model, "state")
+    with lone_site(model, optimizer, tacit.Recipe(base, schedule="every(100)")) as site:
+        for _ in range(2):
+            model[0].grad = torch.ones_like(model[0])
+            optimizer.step()
+        master = optimizer.state[model[0]]["master"]
+        own = master.tolist()
+        with site.shared_model():
+            assert master.tolist() == model[0].tolist() != own
+        assert master.tolist() == own
+
+
+def test_master_weights_that_differ_from_the_model_are_found_after_the_first_step():
+    model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
+    optimizer = MasterSGD(model, "state")
+    master = torch.full((2,), 0.9)
+    optimizer.state[model[0]]["master"] = master
+    with lone_site(model, optimizer, steps=1):
+        for _ in range(2):  # the second step is undone
+            model[0].grad = torch.ones_like(model[0])
+            optimizer.step()
+    assert master.tolist() == pytest.approx([0.85, 0.85])
 
 
 def train_with_two_optimizers(directory, index, **options):

@@ -1,12 +1,9 @@
 """Tests that the divided state of `auto` keeps each update, whatever scripts do between rounds."""
 
-import contextlib
 import itertools
 import os
-import pathlib
 import random
 import threading
-import time
 from unittest import mock
 
 import pytest
@@ -15,14 +12,13 @@ import torch.distributed as dist
 
 import job
 import tacit.torch
-from sites import wait_until
 from tacit._ffi._callbacks import Pass, PassKind, SparseTerm
 from tacit.torch._device._kernels import HostKernels
 from tacit.torch._device._terms import Format
+from tacit.torch._device._update import Update
 from tacit.torch._replica._flat import FlatView
 from tacit.torch._replica._ranks import Ranks
-from tacit.torch._sites import _sharded, _thread
-from tacit.torch._sites._state import Offer
+from tacit.torch._sites import _sharded
 
 SIZE, CHANGED = 200_000, slice(None, None, 997)
 # A message can carry all changed elements exactly, because they have one magnitude.
@@ -39,69 +35,42 @@ def make_model(dtype="float32"):
     return model, torch.optim.SGD(model.parameters(), 1 / 64)
 
 
-def take_turns(directory, index, dtype, max_missed_rounds, **options):
-    """Decrease this site's elements in two bursts, while the other site's script is busy.
+def take_turns(directory, index, dtype, **options):
+    """Decrease this site's elements in two bursts, while the other site's gradient is zero.
 
     Return the final values.
     """
     model, optimizer = make_model(dtype)
-    _sharded._MAX_MISSED_ROUNDS = max_missed_rounds
-    model[0].grad, root = torch.zeros_like(model[0]), pathlib.Path(directory).parent
-    model[0].grad[index:][CHANGED] = 1
-    with tacit.torch.Site(model, optimizer, EXACT, batch_size=1, min_sites=2, **options) as site:
-        for turn in (index, index + 2):
-            wait_until(lambda turn=turn: turn == 0 or (root / f"turn-{turn - 1}").exists(), 60)
-            for _ in range(7):
-                time.sleep(0.02)
-                optimizer.step()
-            # The last steps of both sites must not share a round, which would average them.
-            if turn >= 2:
-                model[0].grad.zero_()
-                for _ in range(20):
-                    time.sleep(0.02)
-                    optimizer.step()
-            if site._driver._thread is None:
-                continue
-            for _ in range(6):  # lets the last round of this turn complete
-                offered_s = site._driver._thread._offered_s
-                wait_until(
-                    lambda offered_s=offered_s: site._driver._thread._offered_s > offered_s, 60
-                )
-            (root / f"turn-{turn}").touch()
-        wait_until((root / "turn-3").exists, 60)
+    model[0].grad = torch.zeros_like(model[0])
+    with tacit.torch.Site(
+        model, optimizer, EXACT, batch_size=2 - index, min_sites=2, **options
+    ) as site:
+        for turn, step in itertools.product(range(4), range(15)):
+            model[0].grad[index:][CHANGED] = 2 if turn % 2 == index and step < 7 else 0
+            optimizer.step()
+            if step % 3 == index:
+                with site.shared_model():
+                    pass
     return [
         [float(bound) for bound in model[0].detach()[offset:][CHANGED].aminmax()]
         for offset in range(3)
     ]
 
 
-@pytest.mark.parametrize(
-    ("dtype", "tolerance", "limit"),
-    [("float32", 1e-3, 200), ("float32", 1e-3, 1), ("bfloat16", 2e-2, 200)],
-)
-def test_a_busy_script_neither_loses_its_change_nor_undoes_the_rounds_that_it_missed(
-    cluster, dtype, tolerance, limit
-):
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-3), ("bfloat16", 2e-2)])
+def test_a_site_neither_loses_its_change_nor_undoes_that_of_another(cluster, dtype, tolerance):
     sites = [
-        cluster.add(
-            name,
-            ranks=index + 1,
-            program="site_state_test.take_turns",
-            index=index,
-            dtype=dtype,
-            max_missed_rounds=limit,
-        )
+        cluster.add(name, index + 1, program="site_state_test.take_turns", index=index, dtype=dtype)
         for index, name in enumerate("ab")
     ]
-    assert all(site.result() for site in sites), cluster.describe()
-    first, second, untouched = sites[0].result()[0]
+    first, second, untouched = cluster.results(sites)[0]
     assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
 
 
 def run_random_rounds(weights, ranks):
     """Train with changing formats and slices.
 
-    Each message returns as the next mean, sometimes while the script is busy.
+    Each message returns as the next mean, sometimes in a pass of its own.
     """
     choices, noise, model = (
         random.Random(0),
@@ -109,7 +78,7 @@ def run_random_rounds(weights, ranks):
         FlatView([weights], ranks),
     )
     state, mean, buffers = (
-        _sharded.ShardedState(model, ranks, 0, on_device=False, row_moments=None),
+        _sharded.ShardedState(model, ranks, on_device=False, row_moments=None),
         {},
         [],
     )
@@ -127,16 +96,12 @@ def run_random_rounds(weights, ranks):
             own[k] = SparseTerm(
                 low, high - low, layout.group_size, layout.levels, 1.5, buffers[-1].data_ptr()
             )
-        if ranks.rank == 0:
-            if len(buffers) % 3 == 0:
-                state.run(Pass(PassKind.APPLY, **mean))
-                mean = {}
-            state.next_send = Pass(
-                own=own, own_count=slices, factor=1, decay=0.99, share=0.15, lead=0.5, **mean
-            )
-        state.exchange(model, Offer(gives=True))
+        if len(buffers) % 3 == 0:
+            state.run(PassKind.APPLY, Update.view_of(Pass(**mean)), model)
+            mean = {}
+        send = Pass(own=own, own_count=slices, factor=1, decay=0.99, share=0.15, lead=0.5, **mean)
+        state.run(PassKind.SEND, Update.view_of(send), model)
         mean = {"mean": own, "mean_count": slices}
-    state.followers.stop()
     return weights
 
 
@@ -170,9 +135,9 @@ def visit_shared_model(directory, **options):
     own.
     """
 
-    def visit(fails=False, **kwargs):
+    def visit(fails=False):
         try:
-            with site.shared_model(**kwargs):
+            with site.shared_model():
                 results.append(bool((model[0] == 1).all()))
                 model.double().float()
                 if fails:
@@ -190,88 +155,37 @@ def visit_shared_model(directory, **options):
         own = model[0].detach().clone()
         visit()
         visit(fails=dist.get_rank() == 1)
-        if dist.get_rank() == 0:
-            visit(only_rank_0=True)
         site.close()
-        if dist.get_rank() == 0:
-            visit(only_rank_0=True)
-        dist.barrier()
+        visit()
     return results
 
 
 def test_ranks_divide_their_own_model_while_they_hold_the_shared_one(cluster):
     site = cluster.add("a", 2, program="site_state_test.visit_shared_model")
-    assert site.result() == [[True] * 8, [True] * 4], cluster.describe()
+    assert site.result() == [[True] * 6] * 2, cluster.describe()
 
 
-def record_streams(directory, **options):
-    """Return the stream of each access to the state, and of each wait.
+def record_threads(directory, **options):
+    """Return the threads that have accessed the state."""
 
-    The state only claims to be on a GPU.
-    """
+    def record(*arguments):
+        threads.add(threading.current_thread().name)
+        return part(*arguments)
 
-    class Gpu(str):
-        type = "cuda"
-
-    @contextlib.contextmanager
-    def use_stream(stream):
-        with mock.patch.object(current, "stream", stream, create=True):
-            yield
-
-    def record(kind):
-        events.append(
-            (
-                kind,
-                getattr(current, "stream", "script"),
-                threading.current_thread() is threading.main_thread(),
-            )
-        )
-
-    events, current, part = [], threading.local(), _sharded.ShardedState._part
-    _sharded.ShardedState._device = property(lambda _: Gpu("cpu"), lambda *_: None)
-    _sharded.ShardedState._part = lambda *arguments: record("access") or part(*arguments)
-    torch.cuda.Stream, torch.cuda.stream = lambda _: "background", use_stream
-    torch.cuda.current_stream = lambda _: mock.Mock(synchronize=lambda: record("wait"))
+    threads = set()
+    part = _sharded.ShardedState._part
+    _sharded.ShardedState._part = record
     model, optimizer = make_model()
     model[0].grad = torch.ones(SIZE)
-    with tacit.torch.Site(
-        model, optimizer, EXACT, batch_size=1, lockstep=True, state_location="device", **options
-    ) as site:
-        for _ in range(6):
+    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options):
+        for _ in range(20):
             optimizer.step()
-            with site.shared_model():
-                pass
-    return events
+    return list(threads)
 
 
-def test_a_pass_completes_before_another_stream_uses_the_state(cluster):
-    site = cluster.add("a", program="site_state_test.record_streams")
-    assert site.result(), cluster.describe()
-    events, pending = site.result()[0], set()
-    assert {(stream, on_main_thread) for _, stream, on_main_thread in events} == {
-        ("script", True),
-        ("background", False),
-    }
-    for kind, stream, _ in events:
-        pending = pending | {stream} if kind == "access" else pending - {stream}
-        assert len(pending) <= 1
-
-
-@pytest.mark.parametrize("has_equal_peers", [True, False])
-def test_a_site_spends_little_time_on_waiting_for_late_rounds(has_equal_peers):
-    waits = []
-    with (
-        mock.patch.object(_thread, "threading"),
-        mock.patch.object(_thread, "time", monotonic=lambda: sum(waits)),
-    ):
-        thread = _thread.SiteThread(mock.MagicMock(), mock.MagicMock())
-        # No round ever arrives.
-        thread._changed.wait_for = lambda _, timeout_s: waits.append(timeout_s)
-        thread._step_times.append(1)
-        thread.advice["has_equal_peers"] = has_equal_peers
-        for _ in range(1010):
-            thread.align()
-    assert thread.waited_s == (30 if has_equal_peers else 0)
+def test_only_the_training_thread_accesses_the_state(cluster):
+    sites = [cluster.add(name, program="site_state_test.record_threads") for name in "ab"]
+    assert cluster.results(sites) == 2 * [["MainThread"]]
 
 
 def test_an_alias_of_a_channels_last_weight_can_be_written_back():

@@ -211,7 +211,7 @@ class TestShardedModels:
             'schedule = "variance(initial_period=2, first_epoch=0)"',
             'schedule = "fda(initial_period=2)"',
         ]
-        sites = {"seed": 1, "backend": None, "per": "process", "lockstep": True}
+        sites = {"seed": 1, "backend": None, "per": "process"}
         unsharded = run_all(
             *(("train_with_tacit", {"method": method, **sites}) for method in methods), ranks=2
         )

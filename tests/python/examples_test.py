@@ -64,16 +64,15 @@ def torchrun(*command, cwd, ranks=2, second_cwd=None, **variables):
     return hosts[0].result().stdout
 
 
-def train_and_resume(*command, lengths, samples, cwd):
+def train_and_resume(*command, lengths, step, cwd):
     """Run two sites with each of two length options, and return the outputs.
 
-    The second run must resume at `samples`.
+    The second run must resume at `step`.
     """
     outputs = [launch(*command, length, cwd=cwd, TACIT_SITE_PER="process") for length in lengths]
     assert all("form 2 sites" in output for output in outputs)
-    assert [
-        int(re.search(r"has started job \S+ at sample (\d+)", output)[1]) for output in outputs
-    ] == [0, samples]
+    resumed = [set(re.findall(r"checkpoint of step (\d+)", output)) for output in outputs]
+    assert resumed == [set(), {str(step)}]
     return outputs
 
 
@@ -251,7 +250,7 @@ class TestExamples:
         outputs = train_and_resume(
             EXAMPLES / "sites" / script,
             lengths=("--steps=200", "--steps=300"),
-            samples=200 * 64,
+            step=200,
             cwd=tmp_path,
         )
         for steps, output in zip((200, 300), outputs):
@@ -268,7 +267,7 @@ class TestExamples:
             model,
             "--lr=0.01",
             lengths=("--sequences=160", "--sequences=480"),
-            samples=160,
+            step=20,
             cwd=tmp_path,
         )
         first, second = (

@@ -19,8 +19,8 @@ from sites import wait_until
 EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/sites"
 
 
-def started_at(output):
-    return int(re.findall(r"has started job \S+ at step (\d+)", output)[-1])
+def resumed_at(output):
+    return int(re.findall(r"checkpoint of step (\d+)", output)[-1])
 
 
 def are_equal(first, *others):
@@ -232,7 +232,7 @@ def test_example_trains_one_model_and_resumes(cluster, script, load, batch, monk
 
     first.program = [EXAMPLES / script, "--steps=1500"]
     output = cluster.results([first.start()])[0]
-    assert started_at(output) == 1200
+    assert resumed_at(output) == 1200
 
 
 @pytest.mark.full
@@ -265,7 +265,7 @@ def test_trainer_example(cluster, tmp_path):
     sites[1].program = [*program, "--sequences=2400"]
     cluster.sites = {"b": sites[1], "a": sites[0]}  # the second one starts the job
     output = cluster.results([sites[1].start()])[0]
-    assert started_at(output) == 125
+    assert resumed_at(output) == 250
 
 
 def ray_workers(site):

@@ -152,7 +152,7 @@ class Order(NamedTuple):
         return self._asdict() | {"states": states}
 
     @staticmethod
-    def from_json(fields: dict[str, Any]) -> "Order":
+    def from_json(fields: Mapping[str, Any]) -> "Order":
         states = {name: _decode(text) for name, text in fields["states"].items()}
         return Order(**fields)._replace(states=states)
 

@@ -96,6 +96,8 @@ class SiteJob(Job):
                 "continue it, increase `steps`"
             )
             return
+        if self._step:
+            inform(f"this site resumes from its checkpoint of step {self._step}")
         with self._using_session():
             self._connect()
             self._follow_job()

@@ -13,6 +13,17 @@ constexpr double record_duration_s = 0.5;  // longer than the latency of any lin
 constexpr double max_record_steps = 256;
 constexpr std::size_t timed_steps = 9;
 
+// A site whose batch is incompatible with the job's gets no part, because it fails when it reads the record.
+std::vector<StepReport> without_other_batches(std::vector<StepReport> reports, const tacit_batch& job) {
+  const auto is_divided = [](const tacit_batch& batch) { return batch.micro_batches > 1 || batch.groups > 1; };
+  for (StepReport& report : reports) {
+    const tacit_batch& own = report.batch;
+    const bool is_same = own.steps == job.steps && own.samples == job.samples && own.groups == job.groups;
+    if (!is_same && (is_divided(own) || is_divided(job))) report.state = SiteState::leaving;
+  }
+  return reports;
+}
+
 }  // namespace
 
 RecordExchange::RecordExchange(Backend& backend, Engine& engine)
@@ -86,7 +97,7 @@ void RecordExchange::decide(long step, long delay) {
   const auto trainer = std::ranges::find(reports_, SiteState::training, &StepReport::state);
   const bool is_own = own_.state == SiteState::training || trainer == reports_.end();
   next_.batch = is_own ? own_.batch : trainer->batch;
-  next_.partition = balancer_.update(step, next_.batch, reports_);
+  next_.partition = balancer_.update(step, next_.batch, without_other_batches(reports_, next_.batch));
   next_.has_unequal_ranks = std::ranges::any_of(
       reports_, [&](const StepReport& report) { return report.batch.ranks != next_.batch.ranks; });
   std::ranges::transform(reports_, next_.states.begin(), &StepReport::state);

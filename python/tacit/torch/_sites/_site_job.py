@@ -317,7 +317,13 @@ class SiteJob(Job):
                 if ends_job:
                     self.session._call(library.tacit_end_job)
                 self.session.end()
-                self._step = max(self._step, self.session._record().step)
+                record = self.session._record()
+                self._step = max(self._step, record.step)
+                if record.model_step < 0.95 * self._step:
+                    warn(
+                        f"the final model contains only {record.model_step} of {self._step} steps, "
+                        "because updates were lost or discarded"
+                    )
                 return self._model.keep_shared(self._step)
             except _DROPPED as error:
                 warn(f"this site has been dropped and will rejoin: {error}")

@@ -1,5 +1,6 @@
 """Tests stalls, signals and failures while sites evaluate their model or wait in `agree`."""
 
+import contextlib
 import os
 import pathlib
 import signal
@@ -26,7 +27,6 @@ def train_and_evaluate(directory, count, evaluates=True, **options):
     site = tacit.torch.Site(model, optimizer, batch_size=BATCH_SIZE, **options)
     indices = torch.arange(10**5).repeat_interleave(BATCH_SIZE)
     result = {"samples": {}}
-    joint_steps = 0
     try:
         for batch in site.shard(torch.utils.data.DataLoader(indices, BATCH_SIZE)):
             result["samples"][int(batch[0])] = len(batch)
@@ -35,8 +35,7 @@ def train_and_evaluate(directory, count, evaluates=True, **options):
             time.sleep(0.02)
             optimizer.step()
             print(f"trained with {len(site.sites)} sites", flush=True)
-            joint_steps += len(site.sites) == count
-            if evaluates and joint_steps == 20 and "agreed" not in result:
+            if len(site.sites) == count and is_evaluation_due(site, directory) and evaluates:
                 result |= evaluate(site, model, directory)
             if (directory / "stop").exists() or site.finished:
                 break
@@ -45,6 +44,14 @@ def train_and_evaluate(directory, count, evaluates=True, **options):
         result["exit code"] = error.code
     with site.shared_model():
         return result | {"step": site.step, "weights": model.weight.flatten().tolist()}
+
+
+def is_evaluation_due(site, directory):
+    """Return whether 20 steps have passed since the first call on any site."""
+    link = directory.with_name("evaluation_step")
+    with contextlib.suppress(FileExistsError):
+        link.symlink_to(str(site.step + 20))
+    return site.step == int(os.readlink(link))
 
 
 def evaluate(site, model, directory):

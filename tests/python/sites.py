@@ -155,7 +155,7 @@ def train(
     return {
         "steps": steps,
         "skipped_steps": skipped_steps,
-        "step": site.step,
+        "step": site.samples // (16 * site._ranks.size),  # the job may exceed `steps`
         "samples": site.samples,
         "checksum": checksum(whole_state(), skipped="tracked"),
     }

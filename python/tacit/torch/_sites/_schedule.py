@@ -1,5 +1,6 @@
 """Keeps a site on the job's learning rate schedule, which belongs to the script."""
 
+import math
 from typing import Any
 
 from ._data import Data
@@ -85,9 +86,10 @@ class ScheduleKeeper:
                 set_largest_lr(optimizer, lr)  # the site may have missed a reduction
 
     def _publish(self) -> None:
+        lrs = self._rates.latest
         self._driver.reports.own.schedule = Schedule(
             step=self._schedulers.step,
-            lrs=self._rates.latest,
+            lrs=lrs if all(map(math.isfinite, lrs)) else (),
             counters=self._schedulers.counters,
             ticks=self._schedulers.ticks,
             since_step=self._since_step,

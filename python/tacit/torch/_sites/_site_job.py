@@ -159,7 +159,8 @@ class SiteJob(Job):
         self._reports.own.state = State.FINISHED
         with self._using_session():
             self._end_session(ends_job)
-        if self._skipped_steps and not ends_job and self._step > 1.05 * own_step:
+        is_early = not ends_job and own_step < (self._script.steps or math.inf)
+        if self._skipped_steps and is_early and self._step > 1.05 * own_step:
             warn(
                 f"this site's loop ended at step {own_step}, and the other sites finished "
                 "without it. If it has resumed from a checkpoint, save site.state_dict() with that "

@@ -15,7 +15,7 @@ constexpr std::size_t timed_steps = 9;
 
 // A site whose batch is incompatible with the job's gets no part, because it fails when it reads the record.
 std::vector<StepReport> without_other_batches(std::vector<StepReport> reports, const tacit_batch& job) {
-  const auto is_divided = [](const tacit_batch& batch) { return batch.micro_batches > 1 || batch.groups > 1; };
+  const auto is_divided = [](const tacit_batch& one) { return one.micro_batches > 1 || one.groups > 1; };
   for (StepReport& report : reports) {
     const tacit_batch& own = report.batch;
     const bool is_same = own.steps == job.steps && own.samples == job.samples && own.groups == job.groups;

@@ -55,6 +55,7 @@ class SiteJob(Job):
         self._batch_size = script.batch_size * world.size
         self._batch: Batch | None = None
         self._record = _native.Record(ended_by=-1)
+        self._generation = 0  # of the record
         self._names: tuple[str, ...] = ()  # by the session's rank
 
         state = script.state if self._connection.resumes else {"samples": 0}
@@ -230,7 +231,10 @@ class SiteJob(Job):
                 "a joining site has a more advanced model, so the job continues from that, at "
                 f"step {self._record.step}"
             )
-        if StepFlag.NEW_SHARED_MODEL in flags:
+        # The flag outlasts its round, and the script may have changed the weights since.
+        has_advanced = self._record.step != previous.step or session.generation != self._generation
+        self._generation = session.generation
+        if StepFlag.NEW_SHARED_MODEL in flags and has_advanced:
             self._model.keep_shared(self._record.model_step)
         self._reports.own.model_step = self._model.step
         self._names = session._site_names()

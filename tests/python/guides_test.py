@@ -261,7 +261,7 @@ class TestPyTorchGuide:
             save,
             "site.end()",
             resume,
-            "assert site.samples == checkpoint['site']['samples'] > 0",
+            "assert (site.step, site.samples) == (3, 3 * 2 * 32)",
             "train()",
             "site.end()",
         )

@@ -302,7 +302,7 @@ void TcpBackend::leave_if_stalled() {
   if (now_s < std::max(unawaited_s_, active_s_.load()) + settings_.timeout_s) return;
   if (members_.failure() || !members_.has_quorum() || !is_elastic() || rendezvous_->forwards_for_members())
     return;
-  members_.record_departure(rank_);
+  members_.record_departure(rank_);  // its own status then shows that the job does not wait for it
   members_.fail(fmt::format("{}: it has kept the other sites waiting for {:.3g} s", evicted_prefix,
                             settings_.timeout_s));
   rendezvous_->announce_departure();

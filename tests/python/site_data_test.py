@@ -277,6 +277,12 @@ def test_zipped_loaders_keep_their_batches_even_if_one_site_validates(cluster, v
         assert [one + other for one, other in zip(first, second)] == expected
 
 
+def slow_down_for_second(directory):
+    """Give site b time to start. It can join only while site a takes steps."""
+    if not pathlib.Path(directory, "../b/started").exists():
+        time.sleep(0.5)
+
+
 def restart_with_iterators(directory, **options):
     """Return the samples by epoch. Site b fails in epoch 2, and restarts when the job is in 3."""
     torch.seed()
@@ -291,7 +297,6 @@ def restart_with_iterators(directory, **options):
     epochs = {}
     with tacit.torch.Site(model, optimizer, batch_size=8, state=state, **options) as site:
         pathlib.Path(directory, "started").touch()
-        wait_until(pathlib.Path(directory, "../b/started").exists, 60)
         for epoch in range(first_epoch, 7):
             if epoch == 3:
                 invited.touch()
@@ -301,6 +306,7 @@ def restart_with_iterators(directory, **options):
                 elif epoch == 2 and directory.endswith("b"):
                     os._exit(1)
                 epochs.setdefault(epoch, []).extend(batch.tolist())
+                slow_down_for_second(directory)
                 time.sleep(1 if invited.exists() and not arrived.exists() else 0.03)
                 optimizer.step()
             with site.shared_model():
@@ -410,8 +416,6 @@ def train_epochs(
     with tacit.torch.Site(model, optimizer, batch_size=8, **options) as site:
         site.shard(loader)
         pathlib.Path(directory, "started").touch()
-        if awaits_second:
-            wait_until(pathlib.Path(directory, "../b/started").exists, 100)
         assert site.step == first_epoch * STEPS_PER_EPOCH
         for epoch in range(first_epoch, EPOCHS):
             sizes = []
@@ -420,6 +424,8 @@ def train_epochs(
                 sizes.append(len(batch))
                 if directory.endswith("b") and (absence != "restart" or first_epoch):
                     arrived.touch()
+                if awaits_second:
+                    slow_down_for_second(directory)
                 time.sleep(1 if invited.exists() and not arrived.exists() else 0.03)
                 optimizer.step()
                 if interval == "step":

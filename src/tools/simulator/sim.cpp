@@ -168,6 +168,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
       const double sent_s = clock_.send(link.busy_s(static_cast<double>(exchange.message_for(index).size())));
       slot.arrival_s[index] = sent_s + link.latency_s;
     }
+    if (exchange.channel != Channel::record) round_sent_s_ = clock_.sends_until_s;
   }
 
   void on_all_reduce(const AllReduceOp& op, Slot& slot) override {
@@ -178,7 +179,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
   double received_s(int /*id*/) const override { return clock_.receives_until_s; }
   double confirmed_s(int /*id*/) const override {
     const Link& link = settings_.network.link(rank_, (rank_ + size() - 1) % size());
-    return std::min(clock_.now_s, clock_.sends_until_s + 2 * link.latency_s);
+    return std::min(clock_.now_s, round_sent_s_ + 2 * link.latency_s);
   }
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
 
@@ -207,6 +208,13 @@ class SimEngine final : public MailboxEngine, public SiteClock {
     const double before_s = clock_.now_s;
     if (round.is_all_reduce) {
       clock_.now_s = std::max(clock_.now_s, round.own_slot->arrival_s.front());
+      if (!round.reduction.is_diagnostic()) round_sent_s_ = clock_.sends_until_s;
+    } else if (round.channel == Channel::record) {
+      // A record may be read before a round that arrived earlier, which must not queue behind it.
+      for (std::size_t k = 0; k < round.from.size(); ++k) {
+        const Slot& slot = *round.slots[k];
+        clock_.now_s = std::max(clock_.now_s, slot.arrival_s[slot.index_of(rank_)]);
+      }
     } else {
       arrivals_.clear();
       for (std::size_t k = 0; k < round.from.size(); ++k) {
@@ -227,6 +235,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
   std::size_t scratch_blocks_ = 0;  // requested so far
   double cpu_begin_s_ = 0;
   double batch_scale_ = 1;
+  double round_sent_s_ = 0;  // when the last message other than a record left this node
   std::vector<Arrival> arrivals_;
 };
 

@@ -8,6 +8,7 @@
 #include "backends/tcp/handshake.h"
 #include "backends/tcp/messages.h"
 #include "codec_cases.h"
+#include "session/step_record.h"
 
 namespace tacit::tcp {
 namespace {
@@ -66,6 +67,10 @@ void write_control(const Seeds& seeds) {
   seeds.write("bye", 'b', pack(3));
   seeds.write("introduction", 'i', pack(one));
   seeds.write("table", 't', pack(std::vector{one, other, one}));
+  const StepRecord record{.partition = {true, {3, 0}}, .states = {SiteState::training, SiteState::leaving}};
+  seeds.write("record", 'R', '\2' + std::string(as_text(record.serialize())));
+  const StepReport report{.batches_per_s = 2};
+  seeds.write("report", 'S', as_text(std::as_bytes(std::span(&report, 1))));
 }
 
 Bytes message_of(const Codec& codec, const Layout& layout) {

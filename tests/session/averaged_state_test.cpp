@@ -55,9 +55,7 @@ struct FollowedSite {
 class Program final : public NodeProgram {
  public:
   Program(FollowedSite& own, RunState& state, Engine& engine)
-      : own_(own),
-        step_s_(dynamic_cast<SiteClock&>(engine).pace_by_time()),
-        key_(static_cast<std::uint64_t>(engine.rank())) {
+      : own_(own), key_(static_cast<std::uint64_t>(engine.rank())) {
     state.config().storage = &own.site;
     synchronizer_ = state.make_synchronizer(engine, nullptr);
   }
@@ -68,9 +66,10 @@ class Program final : public NodeProgram {
       const Synchronizer::Need need = synchronizer_->poll();
       own_.follow();
       switch (need) {
+        case Synchronizer::Need::report: synchronizer_->submit_report({}); break;
         case Synchronizer::Need::batch:
           if (synchronizer_->step() > 20) return false;
-          synchronizer_->submit_batch({.has_loss = false, .step_s = step_s_});
+          submit_batch();
           break;
         case Synchronizer::Need::update: train(); break;
         case Synchronizer::Need::messages: return true;
@@ -81,19 +80,22 @@ class Program final : public NodeProgram {
   void save_for_resync() override { synchronizer_->save_for_resync(); }
 
  private:
-  // Takes up to two noisy steps toward a model of ones.
-  void train() {
+  // The batches have unequal weights, and a third of them are unusable.
+  void submit_batch() {
     key_ = key_.at(0);
-    const auto steps = static_cast<long>(key_.below(3));
+    synchronizer_->node().set_batch_size(static_cast<double>(1 + key_.below(6, 1)));
+    synchronizer_->submit_batch({.loss = key_.below(3) == 0 ? unknown : 0, .has_loss = false});
+  }
+
+  // Takes a noisy step toward a model of ones.
+  void train() {
     std::vector<float>& model = own_.site.model;
     for (std::size_t i = 0; i < elements; ++i)
-      model[i] += 0.02F * static_cast<float>(steps) * (static_cast<float>(2 * key_.uniform(i)) - model[i]);
-    synchronizer_->node().add_work({steps, 3 * steps});
+      model[i] += 0.02F * (static_cast<float>(2 * key_.uniform(i)) - model[i]);
     synchronizer_->submit_update();
   }
 
   FollowedSite& own_;
-  const double step_s_;
   Key key_;
   std::unique_ptr<Synchronizer> synchronizer_;
 };

@@ -1,4 +1,5 @@
-// Runs `auto` on simulated sites that fail and rejoin at random, and recover from their logs of rounds.
+// Runs `auto` on simulated sites that fail, leave and rejoin at random, and recover from their logs of
+// rounds.
 #include <gtest/gtest.h>
 
 #include <map>
@@ -46,7 +47,10 @@ struct Site final : SiteStorage {
   long long start_step = log.version().step;  // before any download
   std::optional<double> upload_rate;
   bool may_need_model = false;
+  bool leaves = false;  // in this generation
   static inline long replayed_rounds = 0;
+  static inline long admitting_steps = 0;
+  static inline long departures = 0;
 };
 
 // Most jobs are small, because those have more special cases, such as a site that is left alone.
@@ -107,14 +111,22 @@ class Job {
       synchronizer_->begin_phase();
       for (;;) {
         switch (synchronizer_->poll()) {
-          case Synchronizer::Need::report: synchronizer_->submit_report({}); break;
+          case Synchronizer::Need::report:
+            synchronizer_->submit_report(
+                {.state = site_.leaves && has_stepped_ ? SiteState::leaving : SiteState::training});
+            break;
           case Synchronizer::Need::batch:
             job_.check(site_, synchronizer_->step());
-            synchronizer_->submit_batch({.has_loss = false});
+            if (synchronizer_->record().admits_sites) ++Site::admitting_steps;
+            synchronizer_->submit_batch({.has_loss = false, .out_of_data = site_.leaves && has_stepped_});
+            has_stepped_ = true;
             break;
           case Synchronizer::Need::update: synchronizer_->submit_update(); break;
           case Synchronizer::Need::messages: return true;
-          case Synchronizer::Need::nothing: job_.check(site_, steps); return false;
+          case Synchronizer::Need::nothing:
+            if (synchronizer_->has_left()) ++Site::departures;
+            job_.check(site_, synchronizer_->step());
+            return false;
         }
       }
     }
@@ -125,6 +137,7 @@ class Job {
     Site& site_;
     std::unique_ptr<Synchronizer> synchronizer_;
     long phases_ = 0;
+    bool has_stepped_ = false;
   };
 
   Key next_key() { return key_ = key_.at(0); }
@@ -154,9 +167,12 @@ class Job {
     resynchronized_.clear();
     checksums_.clear();
     saved_step_ = 0;
+    const bool has_departure = members_.size() > 1 && next_key().uniform() < 0.25;
+    const int leaver = members_[next_key().below(members_.size())];
     for (const int member : members_) {
       Site& site = sites_.at(member);
       saved_step_ = std::max(saved_step_, site.saved.back().version.step);
+      site.leaves = has_departure && member == leaver;
       site.may_need_model = !were_in_step;
       site.upload_rate = next_key().uniform() < 0.2 ? std::optional(4000.0) : std::nullopt;
     }
@@ -206,6 +222,8 @@ TEST(SiteFaults, KeepOneSharedModelThatContainsEveryCheckpoint) {
     for (std::uint64_t attempt = 0; !completes(key.at(attempt)); ++attempt) ASSERT_LT(attempt, 20U);
   }
   EXPECT_GE(Site::replayed_rounds, (last - first) / 2);
+  EXPECT_GE(Site::admitting_steps, (last - first) / 10);
+  EXPECT_GE(Site::departures, (last - first) / 20);
 }
 
 }  // namespace

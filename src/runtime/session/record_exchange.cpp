@@ -50,7 +50,7 @@ void RecordExchange::advance(long step, long delay) {
     case Stage::idle: stage_ = Stage::reporting; return send(step);
     case Stage::reporting:
       receive();
-      backend_.defer_joins(false);  // all sites have completed their rounds
+      if (is_coordinator()) backend_.defer_joins(false);  // all sites have completed their rounds
       decide(step, delay);
       stage_ = Stage::announcing;
       return send(step);
@@ -60,7 +60,7 @@ void RecordExchange::advance(long step, long delay) {
       current_ = next_;
       end_step_ = step + current_.steps;
       begin_s_ = engine_.now();
-      backend_.defer_joins(own_.state == SiteState::training);
+      if (is_coordinator()) backend_.defer_joins(own_.state == SiteState::training);
       if (current_.changes_members()) {
         stage_ = Stage::idle;
         return;

@@ -102,6 +102,11 @@ void ChurnSimulator::begin_step(int rank) {
   }
 }
 
+void ChurnSimulator::defer_joins(bool defers) {
+  defers_joins_ = defers;
+  if (admits_nodes()) throw MembershipChanged();
+}
+
 void ChurnSimulator::check_interrupted(int rank, long progress) const {
   const long interrupted_at = at(rank).interrupted_at;
   if (at(rank).detects_in == 0 || (interrupted_at >= 0 && progress >= interrupted_at))
@@ -114,7 +119,9 @@ bool ChurnSimulator::advance(int rank, NodeProgram& program) {
     return node.failed = true;  // the other nodes have yet to detect it
   if (node.failed || node.interrupted) return false;
   try {
-    return program.advance();
+    if (program.advance()) return true;
+    node.failed = has_departure_;
+    return false;
   } catch (const MembershipChanged&) {
     node.interrupted = true;
     return false;
@@ -125,12 +132,11 @@ bool ChurnSimulator::should_stop(int rank) {
   if (!may_change()) return false;
   NodeState& node = at(rank);
   node.failed = node.failed || (node.fails_in > 0 && --node.fails_in == 0);
-  return node.failed || (rank == 0 && !joining_.empty());
+  return node.failed || (rank == 0 && admits_nodes());
 }
 
 void ChurnSimulator::end_phase() {
-  const bool change_starts =
-      !changed_ && (!joining_.empty() || std::ranges::any_of(nodes_, &NodeState::failed));
+  const bool change_starts = !changed_ && (admits_nodes() || std::ranges::any_of(nodes_, &NodeState::failed));
   changed_ = changed_ || change_starts;
   for (std::size_t rank = 0; rank < nodes_.size(); ++rank) {
     NodeState& node = nodes_[rank];
@@ -186,7 +192,7 @@ void LocalBackend::reset() {
 }
 
 void LocalBackend::run(const NodeFactory& make) {
-  ChurnSimulator simulator(churn_, total_nodes_, members_, generation());
+  ChurnSimulator& simulator = simulator_.emplace(churn_, total_nodes_, members_, generation());
   try {
     run_generation(make, simulator);
     if (!simulator.changed()) return reset();

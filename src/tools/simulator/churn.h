@@ -1,6 +1,8 @@
 // Simulated membership changes: nodes fail and rejoin at random, or as recorded in a run log.
 #pragma once
 
+#include <atomic>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -44,9 +46,15 @@ class ChurnSimulator {
   // `members` lists the initial members in rank order. Generations are numbered from 1.
   ChurnSimulator(const ChurnConfig& churn, int nodes, const std::vector<int>& members, long generation);
 
-  [[nodiscard]] bool may_change() const { return churn_.failure_prob > 0 || !churn_.replay.empty(); }
+  [[nodiscard]] bool may_change() const {
+    return churn_.failure_prob > 0 || !churn_.replay.empty() || has_departure_;
+  }
   // Samples the failures and rejoins of a step.
   void begin_step(int rank);
+  // Implement the functions of Backend. Only rank 0 may call the first two.
+  void defer_joins(bool defers);
+  [[nodiscard]] bool has_deferred_joins() const { return defers_joins_ && !joining_.empty(); }
+  void leave() { has_departure_ = true; }
   // Throws MembershipChanged if the node detects the change now. Called wherever it may wait.
   void check_interrupted(int rank, long progress) const;
   // Advances a node's program by one phase. Returns false once the node is done.
@@ -72,6 +80,7 @@ class ChurnSimulator {
     bool failed = false, interrupted = false;
   };
 
+  [[nodiscard]] bool admits_nodes() const { return !defers_joins_ && !joining_.empty(); }
   [[nodiscard]] const NodeState& at(int rank) const { return nodes_[static_cast<std::size_t>(rank)]; }
   NodeState& at(int rank) { return nodes_[static_cast<std::size_t>(rank)]; }
 
@@ -83,6 +92,8 @@ class ChurnSimulator {
   std::vector<int> joining_;
   std::vector<NodeState> nodes_;
   bool changed_ = false;
+  bool defers_joins_ = false;
+  std::atomic<bool> has_departure_ = false;  // a node that finishes now has left the job
 };
 
 // Base class of backends that run all nodes in this process and simulate membership changes.
@@ -94,6 +105,11 @@ class LocalBackend : public Backend {
   std::vector<int> joined_members() const final { return joined_; }
   long generation() const final { return generation_; }
   void run(const NodeFactory& make) final;
+  void defer_joins(bool defers) final { simulator_->defer_joins(defers); }
+  bool has_deferred_joins() const final { return simulator_->has_deferred_joins(); }
+  void leave() final { simulator_->leave(); }
+  // Simulated sites wait only for announced departures, which happen in the same phase.
+  void await_membership_change(double /*seconds*/) final { throw MembershipChanged(); }
 
  private:
   // Runs one generation until all nodes finish or the membership changes, then calls save_survivors().
@@ -104,6 +120,7 @@ class LocalBackend : public Backend {
   const ChurnConfig churn_;
   std::vector<int> members_, joined_;
   long generation_ = 1;
+  std::optional<ChurnSimulator> simulator_;  // of the latest generation
 };
 
 }  // namespace tacit

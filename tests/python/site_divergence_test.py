@@ -1,6 +1,7 @@
-"""Sites report a bit that has flipped in one copy of the shared model."""
+"""Sites repair a bit that has flipped in one copy of the shared model."""
 
 import random
+import warnings
 
 import pytest
 import torch
@@ -10,10 +11,10 @@ import tacit.torch
 from tacit.torch._replica._checksums import model_checksum
 
 
-def train_with_fault(directory, steps_after_fault, is_faulty=False, **options):
+def train_with_fault(directory, steps_after_faults, is_faulty=False, **options):
     """Flip the lowest bit of the last bias, which training does not change, on the last rank.
 
-    Return the error, the call that has raised it, and what can be saved afterwards.
+    Return the warnings, any error, the last call, and what can be saved afterwards.
     """
 
     def train(steps):
@@ -25,31 +26,37 @@ def train_with_fault(directory, steps_after_fault, is_faulty=False, **options):
         dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = torch.nn.Linear(1000, 100)
+    intact_bits = int(model.bias.view(torch.int32)[-1])
     optimizer = torch.optim.SGD(model.parameters(), 1e-5)
     method = tacit.Recipe("auto", schedule="every(1)")
-    site = tacit.torch.Site(
-        model, optimizer, method, batch_size=1, min_sites=3, lockstep=True, **options
-    )
+    site = tacit.torch.Site(model, optimizer, method, batch_size=1, min_sites=3, **options)
     train(40)
-    if is_faulty and dist.get_rank() == 1:
-        site._driver._model.state._shared.view(torch.int32)[-1] ^= 1
-    with pytest.raises(tacit.Error) as error:
-        call = "step"
-        train(steps_after_fault)
-        call = "end"
-        site.end()
+    message = ""
+    call = "step"
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            for steps in steps_after_faults:
+                if is_faulty and dist.get_rank() == 1:
+                    site._driver.model._state._shared.view(torch.int32)[-1] ^= 1
+                train(steps)
+            call = "end"
+            site.end()
+        except tacit.Error as error:
+            message = str(error)
     with site.shared_model():
         return {
-            "error": str(error.value),
+            "warnings": [str(one.message) for one in caught if "models differ" in str(one.message)],
+            "error": message,
             "call": call,
             "samples": site.state_dict()["samples"],
-            "bits": int(model.bias.view(torch.int32)[-1]),
+            "flipped_bits": int(model.bias.view(torch.int32)[-1]) ^ intact_bits,
         }
 
 
-@pytest.mark.parametrize("steps, call", [(200, "step"), (0, "end")])
-def test_all_sites_report_a_flipped_bit_and_can_still_save(cluster, steps, call):
-    options = {"program": "site_divergence_test.train_with_fault", "steps_after_fault": steps}
+def run_job(cluster, steps):
+    """Return the results of site a, both ranks of the faulty site b, and site c."""
+    options = {"program": "site_divergence_test.train_with_fault", "steps_after_faults": steps}
     sites = [
         cluster.add("a", **options),
         cluster.add("b", ranks=2, is_faulty=True, **options),
@@ -57,11 +64,25 @@ def test_all_sites_report_a_flipped_bit_and_can_still_save(cluster, steps, call)
     ]
     results = [result for site in sites for result in site.result(180) or [None]]
     assert all(results), cluster.describe()
+    for result in results[0], results[1], results[3]:
+        (warning,) = result["warnings"]
+        assert "differ in tensor bias: site a, site c versus site b" in warning
+    return results
+
+
+def test_a_flipped_bit_is_repaired_at_the_end(cluster):
+    for result in run_job(cluster, [0]):
+        assert not result["error"]
+        assert result["flipped_bits"] == 0
+
+
+def test_a_second_flipped_bit_fails_all_sites_which_can_still_save(cluster):
+    results = run_job(cluster, [200, 200])
     for result in results:
-        assert "differ in tensor bias: site a, site c versus site b" in result["error"]
-        assert result["call"] == call
+        assert "differ again in tensor bias: site a, site c versus site b" in result["error"]
+        assert result["call"] == "step"
         assert result["samples"] > 0
-    assert [result["bits"] ^ results[0]["bits"] for result in results] == [0, 1, 1, 0]
+    assert [result["flipped_bits"] for result in results] == [0, 1, 1, 0]
 
 
 @pytest.mark.parametrize("first", [0, 7_000_000_000])

@@ -2,7 +2,6 @@
 #include <gtest/gtest.h>
 
 #include <bit>
-#include <chrono>
 #include <latch>
 #include <thread>
 
@@ -125,10 +124,28 @@ TEST(Divergence, OfReplicasThatAverageGradientsIsAWarning) {
   }
 }
 
-// The sites a, b and c of one job. b flips a bit once all have joined.
+struct Site {
+  [[nodiscard]] float& shared_bias() const {
+    return passes != nullptr ? passes->shared.back() : loop.node()->identical_anchor().span().back();
+  }
+  void corrupt() const { flip_bit(shared_bias()); }
+  void expect_repair(const std::string& groups, char source) const {
+    const std::vector<std::string>& warnings = loop.summary().info.warnings;
+    EXPECT_THAT(warnings, testing::Contains(HasSubstr("models differ")).Times(1));
+    EXPECT_THAT(warnings, testing::Contains(testing::ContainsRegex(
+                              fmt::format("in tensor bias: {}.*model of site {}", groups, source))));
+  }
+
+  char name;
+  ExternalLoop& loop;
+  VectorStorage& storage;
+  test::SiteStorage* passes;  // with `auto`
+};
+
+// The sites a, b and c of one job, whose coordinator is a.
 class DivergedSites : public testing::TestWithParam<std::string> {
  protected:
-  using Continuation = std::function<void(char name, ExternalLoop& loop, VectorStorage& storage)>;
+  using Continuation = std::function<void(Site&)>;
 
   // Returns each site's error.
   std::vector<std::string> run(const Continuation& continuation) {
@@ -162,36 +179,62 @@ class DivergedSites : public testing::TestWithParam<std::string> {
                       runs_passes ? static_cast<ModelStorage&>(passes) : vector);
     if (name == 'a') has_started_.count_down();
     while (loop.size() < 3) {
-      std::this_thread::sleep_for(std::chrono::milliseconds(5));
-      loop.poll();
+      if (loop.wait(0.005)) loop.poll();
     }
     train(loop, vector, 3);
-    if (name == 'b')
-      flip_bit(runs_passes ? passes.shared.back() : loop.node()->identical_anchor().span().back());
-    continuation(name, loop, vector);
+    Site site{name, loop, vector, runs_passes ? &passes : nullptr};
+    continuation(site);
   }
 
   const int port_ = free_port();
   std::latch has_started_{1};
 };
 
-TEST_P(DivergedSites, AllFailDuringTraining) {
-  const auto errors =
-      run([](char, ExternalLoop& loop, VectorStorage& storage) { train(loop, storage, 200); });
-  EXPECT_THAT(errors, Each(HasSubstr("differ in tensor bias: site a, site c versus site b")));
+TEST_P(DivergedSites, AreRepairedFromTheMajorityDuringTraining) {
+  const auto errors = run([](Site& site) {
+    if (site.name == 'a') site.corrupt();
+    train(site.loop, site.storage, 200);
+    site.expect_repair("site a versus site b, site c", 'b');
+    site.loop.end();
+    site.expect_repair("site a versus site b, site c", 'b');
+  });
+  EXPECT_THAT(errors, Each("no error"));
 }
 
-TEST_P(DivergedSites, FailWhenAnotherSiteLeaves) {
+TEST_P(DivergedSites, AreRepairedAtTheEnd) {
+  const auto errors = run([](Site& site) {
+    if (site.name == 'b') site.corrupt();
+    site.loop.end();
+    site.expect_repair("site a, site c versus site b", 'a');
+  });
+  EXPECT_THAT(errors, Each("no error"));
+}
+
+TEST_P(DivergedSites, AreRepairedFromTheCoordinatorWhenADepartureLeavesATie) {
   std::latch are_idle(3);
-  const auto errors = run([&](char name, ExternalLoop& loop, VectorStorage&) {
+  const auto errors = run([&](Site& site) {
+    const float intact = site.shared_bias();
+    if (site.name == 'b') site.corrupt();
     are_idle.arrive_and_wait();
-    while (name != 'c' && loop.size() == 3) {
-      std::this_thread::sleep_for(std::chrono::milliseconds(5));
-      loop.poll();
+    if (site.name == 'c') return;
+    while (site.loop.size() == 3) {
+      if (site.loop.wait(1)) site.loop.poll();
+    }
+    EXPECT_EQ(site.shared_bias(), intact);
+    site.loop.end();
+    site.expect_repair("site a versus site b", 'a');
+  });
+  EXPECT_THAT(errors, Each("no error"));
+}
+
+TEST_P(DivergedSites, AllFailIfARepairedSiteDivergesAgain) {
+  const auto errors = run([](Site& site) {
+    for (int fault = 0; fault < 2; ++fault) {
+      if (site.name == 'b') site.corrupt();
+      train(site.loop, site.storage, 200);
     }
   });
-  EXPECT_THAT(errors[0], HasSubstr("differ in tensor bias: site a versus site b"));
-  EXPECT_EQ(errors[1], errors[0]);
+  EXPECT_THAT(errors, Each(HasSubstr("differ again in tensor bias: site a, site c versus site b")));
 }
 
 INSTANTIATE_TEST_SUITE_P(Methods, DivergedSites, testing::Values("auto", "sparseloco", "streaming-diloco"));

@@ -55,6 +55,8 @@ class ProcessBackend : public Backend {
   virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
   // A site without a model never becomes the coordinator, because it could evict all sites that have one.
   virtual void set_has_model(bool /*has_model*/) {}
+  // Collective, on sites: starts a new generation with the same members, and throws MembershipChanged.
+  virtual void restart_generation(const std::string& /*reason*/) {}
 
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.

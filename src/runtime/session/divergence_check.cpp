@@ -39,11 +39,10 @@ std::uint64_t model_checksum(std::size_t first, Buffer values) {
   return sum;
 }
 
-DivergenceCheck::DivergenceCheck(Engine& engine, const Layout& layout, std::vector<std::string> names,
-                                 RangeChecksum checksum)
-    : engine_(engine), layout_(layout), names_(std::move(names)), checksum_(std::move(checksum)) {
-  for (int rank = 0; rank < engine.size(); ++rank) {
-    if (rank != engine.rank()) peers_.push_back(rank);
+DivergenceCheck::DivergenceCheck(const Context& context, RangeChecksum checksum)
+    : context_(context), checksum_(std::move(checksum)) {
+  for (int rank = 0; rank < context_.engine.size(); ++rank) {
+    if (rank != context_.engine.rank()) peers_.push_back(rank);
   }
 }
 
@@ -58,52 +57,95 @@ void DivergenceCheck::check_slice(long averages, long fragments) {
     if (!are_all_equal(received_)) check_model();
   }
   const std::size_t index = static_cast<std::size_t>(check - 1) % checked_slices;
-  const std::size_t first = layout_.size() * index / checked_slices;
-  const std::size_t end = layout_.size() * (index + 1) / checked_slices;
-  send(std::array{Chunk{first, end - first}});
+  const std::size_t first = context_.layout.size() * index / checked_slices;
+  const std::size_t end = context_.layout.size() * (index + 1) / checked_slices;
+  send_checksums(std::array{Chunk{first, end - first}});
 }
 
 void DivergenceCheck::check_model() {
   if (request_.is_open()) receive();  // this check includes that slice
-  send(std::array{Chunk{0, layout_.size()}});
+  send_checksums(std::array{Chunk{0, context_.layout.size()}});
   receive();
-  if (!are_all_equal(received_)) report(std::vector(received_));
+  if (are_all_equal(received_)) return;
+  report(std::vector(received_));
+  context_.backend.restart_generation("the sites resynchronize their shared models");
 }
 
-void DivergenceCheck::report(std::span<const double> checksums) {
-  std::vector<Chunk> ranges;
-  for (const TensorInfo& tensor : layout_.tensors) ranges.push_back({tensor.offset, tensor.size()});
-  std::vector<std::string> tensors;
-  try {
-    send(ranges);
-    receive();
-    for (std::size_t tensor = 0; tensor < ranges.size(); ++tensor) {
-      std::set<double> distinct;
-      for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
-        if (!std::isnan(checksums[rank])) distinct.insert(received(tensor)[rank]);
-      }
-      if (distinct.size() > 1) tensors.push_back(layout_.tensors[tensor].name);
-    }
-    if (tensors.empty()) tensors.emplace_back("\"outer momentum\"");  // the rest of the shared state
-    // A barrier: the first rank to fail would otherwise interrupt the others before they have the result.
-    send(std::array{Chunk{}});
-    receive();
-  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): a lost peer must not hide the difference
+std::vector<std::size_t> DivergenceCheck::report(std::span<const double> checksums) {
+  const std::size_t source = choose_source(checksums);
+  std::vector<std::size_t> minority;
+  for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
+    if (std::isnan(checksums[rank]) || checksums[rank] == checksums[source]) continue;
+    minority.push_back(rank);
+    if (std::cmp_equal(rank, context_.engine.rank())) context_.state.is_diverged = true;
   }
   std::string location;
-  if (!tensors.empty()) location = fmt::format(" in tensor {}", tensors.front());
-  if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);
-  fail<ErrorKind::other>(
-      "the shared models differ{}: {}. This points to a hardware fault or a bug. Test the machines, and "
-      "resume all of them from one checkpoint",
-      location, describe_groups(checksums));
+  bool is_repeated = false;
+  std::exception_ptr interruption;  // a lost peer must not hide the difference
+  try {
+    location = locate(checksums);
+    all_gather(context_.state.is_diverged ? context_.state.repairs : 0);
+    is_repeated = std::ranges::max(received_) > 0;
+    all_gather(0);  // a barrier, so that no rank interrupts the others before they have the result
+  } catch (const std::exception&) {
+    interruption = std::current_exception();
+  }
+  const std::string problem =
+      fmt::format("the shared models differ{}{}: {}. This points to a hardware fault or a bug",
+                  is_repeated ? " again" : "", location, describe_groups(checksums));
+  if (is_repeated || !context_.backend.connects_sites())
+    fail<ErrorKind::other>("{}. Test the machines, and resume all of them from one checkpoint", problem);
+  context_.warnings.push_back(
+      fmt::format("{}. All sites continue with the model of {}", problem, context_.names[source]));
+  if (interruption) std::rethrow_exception(interruption);
+  return minority;
 }
 
-void DivergenceCheck::send(std::span<const Chunk> ranges) {
+// Returns a rank of the largest group. In a tie, prefers the coordinator, and then the lowest rank.
+std::size_t DivergenceCheck::choose_source(std::span<const double> checksums) const {
+  const auto votes = [&](std::size_t rank) { return std::ranges::count(checksums, checksums[rank]); };
+  auto source = static_cast<std::size_t>(context_.backend.coordinator_rank());
+  for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
+    if (votes(rank) > votes(source)) source = rank;
+  }
+  return source;
+}
+
+// Compares each tensor, and returns, for example, " in tensor bias and 2 more".
+std::string DivergenceCheck::locate(std::span<const double> checksums) {
+  std::vector<Chunk> ranges;
+  for (const TensorInfo& tensor : context_.layout.tensors) ranges.push_back({tensor.offset, tensor.size()});
+  send_checksums(ranges);
+  receive();
+  std::vector<std::string> tensors;
+  for (std::size_t tensor = 0; tensor < ranges.size(); ++tensor) {
+    std::set<double> distinct;
+    for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
+      if (!std::isnan(checksums[rank])) distinct.insert(received(tensor)[rank]);
+    }
+    if (distinct.size() > 1) tensors.push_back(context_.layout.tensors[tensor].name);
+  }
+  if (tensors.empty()) tensors.emplace_back("\"outer momentum\"");  // the rest of the shared state
+  std::string location = fmt::format(" in tensor {}", tensors.front());
+  if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);
+  return location;
+}
+
+void DivergenceCheck::send_checksums(std::span<const Chunk> ranges) {
   sent_.clear();
   for (const Chunk range : ranges) sent_.push_back(checksum_to_scalar(checksum_(range)));
+  send();
+}
+
+void DivergenceCheck::all_gather(double value) {
+  sent_.assign(1, value);
+  send();
+  receive();
+}
+
+void DivergenceCheck::send() {
   ++exchanges_;
-  request_ = engine_.exchange({Channel::checksums, exchanges_, {{}, {}, sent_}, peers_, peers_});
+  request_ = context_.engine.exchange({Channel::checksums, exchanges_, {{}, {}, sent_}, peers_, peers_});
 }
 
 void DivergenceCheck::receive() {
@@ -111,14 +153,14 @@ void DivergenceCheck::receive() {
   received_.clear();
   for (std::size_t range = 0; range < sent_.size(); ++range) {
     for (const Message& message : messages) received_.push_back(message.scalars[range]);
-    received_.insert(received_.end() - std::ssize(messages) + engine_.rank(), sent_[range]);
+    received_.insert(received_.end() - std::ssize(messages) + context_.engine.rank(), sent_[range]);
   }
   request_.release();
   request_.wait_sent();
 }
 
 std::span<const double> DivergenceCheck::received(std::size_t range) const {
-  return std::span(received_).subspan(range * names_.size(), names_.size());
+  return std::span(received_).subspan(range * context_.names.size(), context_.names.size());
 }
 
 // Returns, for example, "rank 0, rank 2 versus rank 1".
@@ -129,7 +171,7 @@ std::string DivergenceCheck::describe_groups(std::span<const double> checksums) 
     const auto first = std::ranges::find(checksums, checksums[rank]) - checksums.begin();
     std::string& group = groups[static_cast<std::size_t>(first)];
     if (!group.empty()) group += ", ";
-    group += names_[rank];
+    group += context_.names[rank];
   }
   std::erase(groups, "");
   return fmt::format("{}", fmt::join(groups, " versus "));

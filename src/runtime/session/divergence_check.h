@@ -6,7 +6,8 @@
 #include <string>
 #include <vector>
 
-#include "backends/engine.h"
+#include "backends/process_backend.h"
+#include "session/resync.h"
 
 namespace tacit {
 
@@ -15,35 +16,45 @@ std::uint64_t model_checksum(std::size_t first, Buffer values);
 
 // Compares checksums of the shared model: of one slice every few rounds, and of the whole model at the end.
 // A slice's checksums are read only when the next ones are due, so training does not wait for them. All
-// functions are collective, and throw the same Error on all ranks if the models differ. Lives as long as one
-// engine.
+// functions are collective. If the models differ, sites start a new generation, whose Resync repairs the
+// minority. The ranks of other backends all throw the same Error. Lives as long as one engine.
 class DivergenceCheck {
  public:
   // Returns the checksum of a range of this rank's shared model.
   using RangeChecksum = std::function<std::uint64_t(Chunk)>;
 
-  // The references must outlive the check. `names` identify the ranks in the error.
-  DivergenceCheck(Engine& engine, const Layout& layout, std::vector<std::string> names,
-                  RangeChecksum checksum);
+  // The references must outlive the check.
+  struct Context {
+    ProcessBackend& backend;
+    Engine& engine;
+    const Layout& layout;
+    const std::vector<std::string>& names;  // by rank
+    MemberState& state;
+    std::vector<std::string>& warnings;
+  };
+
+  DivergenceCheck(const Context& context, RangeChecksum checksum);
 
   // Checks a slice if one is due. The job has completed `averages` of the whole model, each in as many rounds
   // as it has `fragments`. Call it between steps.
   void check_slice(long averages, long fragments);
   // Checks the whole model, and waits for the result. Must be called before the engine's run ends.
   void check_model();
-  // Finds the tensors that differ, and throws. `checksums` are those that have shown a difference, by rank,
-  // or NaN for a rank that must not be compared.
-  [[noreturn]] void report(std::span<const double> checksums);
+  // Implements DivergenceHandler: warns, and marks this site if it is in the minority. Throws Error instead
+  // if the ranks are not sites, or if one in the minority has been repaired before.
+  std::vector<std::size_t> report(std::span<const double> checksums);
 
  private:
-  void send(std::span<const Chunk> ranges);
+  [[nodiscard]] std::size_t choose_source(std::span<const double> checksums) const;
+  [[nodiscard]] std::string locate(std::span<const double> checksums);
+  void send_checksums(std::span<const Chunk> ranges);
+  void all_gather(double value);
+  void send();
   void receive();
   [[nodiscard]] std::span<const double> received(std::size_t range) const;
   [[nodiscard]] std::string describe_groups(std::span<const double> checksums) const;
 
-  Engine& engine_;
-  const Layout& layout_;
-  const std::vector<std::string> names_;
+  const Context context_;
   const RangeChecksum checksum_;
   std::vector<int> peers_;
   std::vector<double> sent_;      // by range

@@ -48,53 +48,37 @@ void resolve_length(RunOptions& options, const RunConfig& run) {
   if (options.log_every == 0) options.log_every = default_log_every;
 }
 
-}  // namespace
-
 // Gives the method the learning rate and the state size of the script's optimizer.
-class ExternalLoop::ScriptOptimizer final : public InnerOptimizer {
+class ScriptOptimizer final : public InnerOptimizer {
  public:
-  ScriptOptimizer(const ExternalLoop& loop, const Recipe& recipe)
-      : loop_(loop), num_buffers_(recipe.optimizer_state == "keep" ? 0 : loop.settings_.optimizer_states) {}
+  ScriptOptimizer(const LoopSettings& settings, const ScriptProgress& progress, const Recipe& recipe)
+      : settings_(settings),
+        progress_(progress),
+        num_buffers_(recipe.optimizer_state == "keep" ? 0 : settings.optimizer_states) {}
 
   int num_buffers() const override { return num_buffers_; }
-  bool normalizes_updates() const override { return loop_.settings_.adaptive_optimizer; }
-  double lr(long step, long /*steps*/) const override {
-    return step < loop_.step_ ? loop_.previous_lr_ : loop_.batch_.lr;
-  }
+  bool normalizes_updates() const override { return settings_.adaptive_optimizer; }
+  double lr(long step, long /*steps*/) const override { return progress_.lr(step); }
   // Never called: the script steps its own optimizer.
   void step(const Layout& /*layout*/, const InnerStep& /*now*/) const override {}
 
  private:
-  const ExternalLoop& loop_;
+  const LoopSettings& settings_;
+  const ScriptProgress& progress_;
   const int num_buffers_;
 };
 
-void ExternalLoop::on_start(const RunInfo& info) {
-  summary_.info = info;
-  if (generation_ > 1) summary_.info.warnings.clear();  // another rank has reported them
-}
-
-void ExternalLoop::on_membership_change(const MembershipChange& change) {
-  if (!method_.connects_sites()) return warn(describe(change));
-  const std::size_t sites = change.members.size();
-  warn(fmt::format("{}; continuing with {} site{}", change.reason, sites, sites == 1 ? "" : "s"));
-}
-
-void ExternalLoop::on_finish(const Summary& summary) {
-  std::vector<std::string> warnings = std::move(summary_.info.warnings);
-  summary_ = summary;
-  summary_.info.warnings = std::move(warnings);
-}
+}  // namespace
 
 ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage)
     : settings_(settings),
       backend_(dynamic_cast<ProcessBackend&>(backend)),
       storage_(storage),
-      method_(make_method(
-          settings.recipe,
-          [this](const Recipe& recipe) { return std::make_unique<ScriptOptimizer>(*this, recipe); })),
-      rank_(backend.first_rank()),
-      size_(backend.nodes()),
+      method_(make_method(settings.recipe,
+                          [this](const Recipe& recipe) {
+                            return std::make_unique<ScriptOptimizer>(settings_, progress_, recipe);
+                          })),
+      published_{backend.first_rank(), backend.nodes(), 1},
       member_(backend.first_rank()) {
   if (method_.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
@@ -118,14 +102,10 @@ void ExternalLoop::start_run() {
     collectives_.rendezvous(config_entries(settings_));
     with_replica([this] { replica_->broadcast(0); });
   }
-  ModelStorage& storage = *this;
-  if (runs_passes()) {
-    shared_ = std::make_unique<LookaheadState>(storage, settings_.layout.size(), model_step_);
-  } else if (method_.has_replayable_rounds() && !method_.looks_ahead) {
-    shared_ = std::make_unique<AveragedState>(storage, method_, settings_.layout, model_step_);
-  }
+  guarded_.create_shared_state();
+  transfers_.set_site(transfer_site());
   if (backend_.is_joining() && method_.connects_sites()) backend_.set_has_model(model_step_ > 0);
-  if (backend_.is_joining() && shared_) download_model();
+  if (backend_.is_joining() && guarded_.shared_state() != nullptr) transfers_.download(settings_);
   const ModelInfo model{TaskTraits{settings_.layout},
                         {settings_.statistics, 0},
                         settings_.batch_size,
@@ -137,19 +117,17 @@ void ExternalLoop::start_run() {
   config.info.name = settings_.method;
   config.info.task = "program";
   config.info.backend = settings_.backend;
-  config.storage = this;
+  config.storage = &guarded_;
   config.config_entries = config_entries(settings_);  // for ranks that join later
   RunOptions options = settings_.options;
   resolve_length(options, config);
   config.set_options(options);
   const auto start_time = std::filesystem::file_time_type::clock::now();
   const bool starts_as_primary = backend_.first_rank() == 0;
-  const auto make_sinks = [=, this, directory = options.output_dir]() -> std::span<Sink* const> {
-    if (directory.empty()) return sinks_;
-    std::filesystem::create_directories(directory);
-    sinks_.push_back(&files_.emplace(
-        directory, starts_as_primary ? settings_.resumed_step : last_logged_step(directory, start_time)));
-    return sinks_;
+  const auto make_sinks = [=, this, directory = options.output_dir]() {
+    const bool takes_over = !starts_as_primary && !directory.empty();
+    return log_.open(directory,
+                     takes_over ? last_logged_step(directory, start_time) : settings_.resumed_step);
   };
   run_.emplace(config, make_sinks, stop_);
 }
@@ -157,43 +135,34 @@ void ExternalLoop::start_run() {
 TransferSite ExternalLoop::transfer_site() {
   Recipe recipe = settings_.recipe;
   recipe.description.clear();
-  Key key = Key(fnv1a(print(recipe))).at(runs_passes() ? 1 : 0);
+  Key key = Key(fnv1a(print(recipe))).at(guarded_.runs_passes() ? 1 : 0);
   for (const auto& [name, value] : config_entries(settings_)) key = key.at(fnv1a(name)).at(fnv1a(value));
-  return {shared_.get(), key.bits(), monotonic_seconds};
-}
-
-void ExternalLoop::download_model() {
-  const auto poll = [this](const ModelDownload::Progress& progress) {
-    if (settings_.on_download) settings_.on_download(progress);
-    if (settings_.interrupted && settings_.interrupted())
-      fail<ErrorKind::interrupted>("the download of the job's model was interrupted");
-  };
-  download_.emplace(transfer_site()).run([this] { return backend_.connect_to_source(); }, poll);
+  return {guarded_.shared_state(), key.bits(), monotonic_seconds};
 }
 
 void ExternalLoop::finish_run() {
-  std::list<ModelUpload> uploads = std::exchange(uploads_, {});
+  std::list<ModelUpload> uploads = transfers_.take_uploads();
   backend_.close_engine();
   has_engine_ = false;
   model_step_ = synchronizer_->node().model_step();
   synchronizer_ = nullptr;
   stage_ = Stage::ended;
   const Summary summary = run_->finish();
-  files_.reset();
-  if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) on_finish(summary);
+  log_.close();
+  if (backend_.first_rank() > 0 || summary.stop_reason == StopReason::left) log_.on_finish(summary);
   if (summary.stop_reason != (config_->options.endless ? StopReason::finished : StopReason::out_of_data))
     return;
   with_replica([this] {
-    const bool have_differed = replica_->reconcile(final_weight_);
+    const bool have_differed = replica_->reconcile(guarded_.final_weight());
     if (have_differed && method_.keeps_models_equal()) {
-      warn(
+      log_.warn(
           "the replicas have applied the same gradients, but their weights differed at the end and have been "
           "merged. Unless their optimizers round stochastically or have different states, test the machines");
     }
     if (!method_.connects_sites()) return;
     // The empty steps since the last site has ended do not count.
-    step_ =
-        std::lround(std::ranges::max(replica_->all_gather(std::array{static_cast<double>(final_step_)}))[0]);
+    const auto steps = replica_->all_gather(std::array{static_cast<double>(progress_.final_step())});
+    progress_.set_step(std::lround(std::ranges::max(steps)[0]));
   });
   for (ModelUpload& upload : uploads) upload.report_end_of_job();
 }
@@ -232,19 +201,19 @@ void ExternalLoop::call_between_steps(const char* operation, const std::function
 
 void ExternalLoop::expect_all_ranks(const std::string& call, const CollectiveMonitor::Limit& limit) {
   const auto sum = [this](std::span<double> values) { replica_->all_reduce({}, values); };
-  collectives_.expect_all_ranks(call, script_step_, sum, limit);
+  collectives_.expect_all_ranks(call, progress_.script_step(), sum, limit);
 }
 
 void ExternalLoop::expect_no_gradients() const {
-  if (!is_ready_.empty())
+  if (!ready_gradients_.empty())
     fail<ErrorKind::call_order>(
         "gradients of the next step may have been sent already; call this after the step");
 }
 
 void ExternalLoop::save(const std::filesystem::path& file) {
   const StateVisitor save = [this](Archive& archive) {
-    saves_own_model_ = own_model_.has_value();
-    const ScopeExit reset([this] { saves_own_model_ = false; });
+    guarded_.substitute(own_model_ ? &*own_model_ : nullptr);
+    const ScopeExit reset([this] { guarded_.substitute(nullptr); });
     int rank = engine_->rank(), size = engine_->size();
     archive.scalar("rank", rank);
     archive.scalar("ranks", size);
@@ -282,7 +251,7 @@ bool ExternalLoop::vote_to_load(const LoadVote& own) {
 // No rank changes its state unless all ranks could read theirs. A later error ends the run.
 bool ExternalLoop::load(const std::filesystem::path& file) {
   expect_no_gradients();
-  if (shared_)
+  if (guarded_.shared_state() != nullptr)
     fail<ErrorKind::call_order>("a site resumes from its shared model; load that before it starts");
   bool has_voted = false, is_partly_loaded = false, is_foreign = false;
   const StateVisitor load = [&](Archive& archive) {
@@ -292,7 +261,7 @@ bool ExternalLoop::load(const std::filesystem::path& file) {
     archive.scalar("ranks", size);
     archive.scalar("step", step);
     archive.scalar("shapes", shapes);
-    if (is_behind()) return;  // the other ranks' state is newer
+    if (progress_.is_behind()) return;  // the other ranks' state is newer
     synchronizer_->check_recipe(archive);
     if (shapes != hash_of_shapes(settings_)) fail("the state was saved for a model with different shapes");
     has_voted = true;
@@ -313,11 +282,11 @@ bool ExternalLoop::load(const std::filesystem::path& file) {
   call_between_steps("load a state", [&] {
     try {
       read_state(file, load);
-      state_loaded_ = true;
+      progress_.mark_loaded();
     } catch (const MembershipChanged&) {
       fail("the membership changed while loading the state; load it again on all ranks");
     } catch (const std::exception& error) {
-      if (!has_voted && !is_behind()) vote_to_load({});
+      if (!has_voted && !progress_.is_behind()) vote_to_load({});
       if (!is_partly_loaded) throw;
       fatal_error = error.what();
     }
@@ -333,10 +302,9 @@ void ExternalLoop::average() {
   expect_no_gradients();
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps("average the model", [&] {
-    const bool is_skipped = is_behind() || script_averages_ < averages_;
     // With a shared model, only running statistics differ between ranks.
-    const bool communicates =
-        !is_skipped && !method_.connects_sites() && (!method_.looks_ahead || settings_.statistics.size() > 0);
+    const bool communicates = !progress_.skips_average() && !method_.connects_sites() &&
+                              (!method_.looks_ahead || settings_.statistics.size() > 0);
     if (communicates) expect_all_ranks("averaging the model");
     Node& node = synchronizer_->node();
     const Replica::Snapshot own = own_model_ ? *own_model_ : replica_->snapshot(node.spare_buffer());
@@ -348,9 +316,7 @@ void ExternalLoop::average() {
       throw;
     }
     own_model_ = own;
-    is_averaged_ = true;
-    ++script_averages_;
-    if (!is_skipped) averages_ = script_averages_;
+    progress_.count_average();
     if (node.shared_model().size > 0) storage_.put(Role::parameters, 0, node.shared_model());
   });
 }
@@ -369,7 +335,7 @@ void ExternalLoop::copy_shared_model(Buffer to) {
 void ExternalLoop::restore() {
   if (stage_ == Stage::ended && !failure_) return;
   call_between_steps("restore the model", [&] {
-    if (!is_averaged_)
+    if (!progress_.has_averaged())
       fail<ErrorKind::call_order>("restore: the model has not been averaged, so there is nothing to restore");
     if (own_model_) replica_->restore(*own_model_);  // unless a step, a load or a resync has replaced it
     own_model_.reset();

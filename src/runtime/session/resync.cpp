@@ -74,6 +74,7 @@ bool Resync::next(long step) {
       own_.joined = state.joined ? 1 : 0;
       own_.checksum = node_.shared_checksum();
       own_.shared_checksum = comparable_checksum();
+      own_.is_diverged = state.is_diverged ? 1 : 0;
       local_.state.is_resyncing = true;
     }
     if (shared_ != nullptr) {
@@ -93,6 +94,8 @@ bool Resync::next(long step) {
     post({}, common_scalars_);
   } else if (!average(round_ - 2)) {
     local_.state.is_resyncing = false;
+    if (local_.state.is_diverged) ++local_.state.repairs;
+    local_.state.is_diverged = false;
     return false;
   }
   ++round_;
@@ -139,7 +142,7 @@ void Resync::read_reports() {
 }
 
 double Resync::comparable_checksum() const {
-  if (local_.state.joined) return unknown;
+  if (local_.state.joined || local_.state.is_diverged) return unknown;
   if (shared_ != nullptr) return own_.checksum;
   // Only an anchor that changes together with the count of rounds can be compared within a step.
   if (local_.state.is_resyncing || method_.looks_ahead || method_.schedule->averages_gradients)
@@ -147,8 +150,8 @@ double Resync::comparable_checksum() const {
   return crc32c(std::as_bytes(node_.identical_anchor().span()));
 }
 
-// Throws StatesDiffer. Otherwise a corrupt state would replace the others, or be averaged with them.
-void Resync::check_states() const {
+// Marks the diverged sites, so that their states neither replace the others nor are averaged with them.
+void Resync::check_states() {
   std::vector<double> checksums;
   std::set<double> distinct;
   for (const Report& report : reports_) {
@@ -157,7 +160,10 @@ void Resync::check_states() const {
     checksums.push_back(is_current ? report.shared_checksum : unknown);
     if (!std::isnan(checksums.back())) distinct.insert(checksums.back());
   }
-  if (distinct.size() > 1) throw StatesDiffer(std::move(checksums));
+  if (distinct.size() <= 1) return;
+  if (!local_.on_divergence) fail<ErrorKind::other>("the shared models differ after the same rounds");
+  for (const std::size_t rank : local_.on_divergence(checksums)) reports_[rank].is_diverged = 1;
+  newest_ = &*std::ranges::max_element(reports_, {}, precedence);
 }
 
 // Starts averaging the segment with this index. Returns false once all are done.
@@ -175,9 +181,9 @@ bool Resync::average(std::size_t index) {
     if (log_suffices() ? forward_rounds(index) : stream_state(index)) return true;
   }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
+  const bool has_missed_steps = shared_ != nullptr && node_.model_step() > model_step_before_;
   if (!to_average_.empty() || method_.connects_sites())
-    node_.finish_resync(std::lround(newest_->global_rounds),
-                        shared_ != nullptr && node_.model_step() > model_step_before_);
+    node_.finish_resync(std::lround(newest_->global_rounds), has_missed_steps || own_.is_diverged != 0);
   if (shared_ != nullptr) {
     shared_->install(own_.checksum != newest_->checksum ? streamed_.buffer : Buffer{},
                      {static_cast<std::uint64_t>(newest_->version_id), node_.model_step()});
@@ -192,7 +198,7 @@ void Resync::collect_missed_rounds() {
   common_scalars_.resize(max_common_scalars + reports_.size());
   for (std::size_t rank = 0; &own_ == newest_ && rank < reports_.size(); ++rank) {
     const auto rounds = shared_->log.since(static_cast<std::uint64_t>(reports_[rank].version_id));
-    if (!rounds || reports_[rank].checksum == own_.checksum) continue;
+    if (!rounds || reports_[rank].is_diverged != 0 || reports_[rank].checksum == own_.checksum) continue;
     if (missed_rounds_.size() > broadcast_bytes) return;
     for (const RoundLog::Entry& entry : *rounds) {
       missed_rounds_.insert(missed_rounds_.end(), entry.bytes->begin(), entry.bytes->end());
@@ -238,7 +244,7 @@ void Resync::send_missed_rounds() {
 void Resync::replay_rounds(ByteView bytes) {
   while (!bytes.empty()) shared_->replay(bytes, {});
   // Between members, either copy may be the corrupt one. Both keep theirs, for the divergence check to
-  // report.
+  // compare.
   const bool are_members = own_.joined == 0 && newest_->joined == 0;
   if (!are_members && node_.shared_checksum() != newest_->checksum)
     fail<ErrorKind::peer_lost>("its shared model differs from the other sites' after the same rounds");

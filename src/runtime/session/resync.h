@@ -39,15 +39,13 @@ struct MemberState {
   bool joined = false;           // has joined and has not been resynchronized yet
   bool is_replaced = false;      // by the model of a joining site; the script's loop resets this
   bool is_resyncing = false;     // stays set after an interruption, which may leave buffers partly averaged
+  bool is_diverged = false;      // the next resynchronization replaces this site's shared state
+  int repairs = 0;               // how often that has happened
 };
 
-// Thrown on all sites if some of them have applied the same rounds, and yet hold different shared states.
-struct StatesDiffer : Error {
-  explicit StatesDiffer(std::vector<double> by_rank)
-      : Error("the shared models differ after the same rounds"), checksums(std::move(by_rank)) {}
-
-  std::vector<double> checksums;  // by rank; NaN for the other sites
-};
+// Takes checksums of the shared state by rank, with NaN for the ranks that cannot be compared. Returns the
+// ranks whose state must be replaced. All ranks call it together.
+using DivergenceHandler = std::function<std::vector<std::size_t>(std::span<const double> checksums)>;
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
 // rounds they completed, or may be new. All continue from the furthest step and its schedule state. If their
@@ -62,6 +60,8 @@ class Resync {
     // Optional. Called with the record to log, once all ranks have reported and before any can continue, so
     // that the change is logged even if this rank fails next.
     std::function<void(const MembershipChange&)> on_reported;
+    // Called if sites hold different states after the same rounds. If it is empty, that is an error.
+    const DivergenceHandler& on_divergence;
   };
   Resync(const Method& method, Node& node, Engine& engine, Local local);
 
@@ -76,12 +76,14 @@ class Resync {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
     double model_step = 0, joined = 0, checksum = 0, version_id = 0;  // of sites
     double shared_checksum = 0;  // of what is equal on sites after the same rounds, or NaN
+    double is_diverged = 0;
     MemberState::Interruption last, previous;
   };
 
   // Orders the ranks' models by how advanced they are. A joining site may bring a newer one than the job's.
   [[nodiscard]] static auto precedence(const Report& report) {
-    return std::tuple(report.has_model, report.model_step, -report.joined, report.global_rounds);
+    return std::tuple(report.has_model, report.model_step, -report.joined, -report.is_diverged,
+                      report.global_rounds);
   }
   [[nodiscard]] bool is_up_to_date(const Report& report) const {
     return precedence(report) == precedence(*newest_);
@@ -89,7 +91,7 @@ class Resync {
   void post(Buffer buffer, std::span<double> scalars, double weight = 1);
   void read_reports();
   [[nodiscard]] double comparable_checksum() const;
-  void check_states() const;
+  void check_states();
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
   void collect_missed_rounds();

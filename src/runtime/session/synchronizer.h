@@ -51,6 +51,8 @@ class Synchronizer final : public NodeState {
   void set_outputs(std::span<Sink* const> sinks, Summary* summary);
   // Sets a function that is called after each phase.
   void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
+  // Lets a resynchronization repair diverged sites. Call it before the first poll().
+  void set_divergence_handler(DivergenceHandler handler) { on_divergence_ = std::move(handler); }
 
   // Continues until it needs the caller. It waits only for messages that were sent before begin_phase().
   [[nodiscard]] Need poll();
@@ -67,6 +69,7 @@ class Synchronizer final : public NodeState {
   void start_round();
 
   void save_for_resync() override;
+  [[nodiscard]] MemberState* member_state() { return saved_; }
   // Returns whether a joining site's model has replaced this one since the last call.
   bool take_model_replacement() { return saved_ != nullptr && std::exchange(saved_->is_replaced, false); }
 
@@ -181,6 +184,7 @@ class Synchronizer final : public NodeState {
   std::span<Sink* const> sinks_;
   Summary* summary_ = nullptr;
   Tracer tracer_;
+  DivergenceHandler on_divergence_;
 
   Phase phase_ = Phase::measure;  // the next one to run
   PhaseStart phase_start_;

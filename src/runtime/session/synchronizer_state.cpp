@@ -77,7 +77,8 @@ void Synchronizer::begin_resync() {
     node_.inherit_buffers(saved_->buffers);
     node_.store_model();  // the script needs a valid model even if the resynchronization fails
   }
-  Resync::Local local{*saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}};
+  Resync::Local local{
+      *saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}, on_divergence_};
   if (engine_.rank() == run_.backend.first_rank())  // one node per process reports the change
     local.on_reported = [this](const MembershipChange& change) { emit(&Sink::on_membership_change, change); };
   resync_.emplace(run_.method, node_, engine_, std::move(local));

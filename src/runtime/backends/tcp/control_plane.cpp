@@ -16,6 +16,10 @@ void ControlPlane::defer_joins(bool defers) {
   if (!defers && coordinator_ != nullptr) coordinator_->admit_deferred();
 }
 
+void ControlPlane::restart_generation(const std::string& reason) {
+  if (coordinator_ != nullptr && !members_.has_pending_change()) coordinator_->restart_generation(reason);
+}
+
 void ControlPlane::use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank) {
   coordinator_ = nullptr;
   coordinator_rank_ = coordinator_rank;

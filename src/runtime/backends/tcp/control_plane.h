@@ -36,6 +36,8 @@ class ControlPlane {
   void set_elastic(bool enabled);
   // See Backend::defer_joins.
   void defer_joins(bool defers);
+  // On the coordinator, starts a new generation unless one is pending.
+  void restart_generation(const std::string& reason);
   void set_has_model(bool has_model) { has_model_ = has_model; }  // thread-safe
   // Makes this process leave the job. If it is the coordinator, all members leave.
   void dissolve(const std::string& reason);

@@ -29,6 +29,8 @@ class Coordinator final : public ControlEndpoint {
   void accept(AuthenticatedPeer peer);
   // Admits the sites whose requests have been deferred. Call on the event loop thread.
   void admit_deferred();
+  // Starts a new generation without evicting a rank.
+  void restart_generation(const std::string& reason) { continue_without({}, reason); }
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger
   // members have reconnected or timed out.
   void take_over(const std::string& reason, double since_s);

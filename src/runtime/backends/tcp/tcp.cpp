@@ -52,6 +52,10 @@ class TcpBackend final : public ProcessBackend,
     return rendezvous_->accept_downloads();
   }
   void set_has_model(bool has_model) override { control_plane_.set_has_model(has_model); }
+  void restart_generation(const std::string& reason) override {
+    loop_.run([&] { control_plane_.restart_generation(reason); });
+    for (;;) await_membership_change(1);
+  }
   bool writes_host_files() const override;
   std::vector<Member> processes() const override;
   std::string member_name(int member) const override {

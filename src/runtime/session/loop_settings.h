@@ -1,0 +1,33 @@
+// The settings of an ExternalLoop.
+#pragma once
+
+#include <functional>
+#include <optional>
+
+#include "session/model_transfer.h"
+#include "session/run_config.h"
+
+namespace tacit {
+
+struct LoopSettings {
+  std::string method;   // name of the recipe
+  Recipe recipe;        // its `inner` is ignored
+  std::string backend;  // spec of the backend
+  RunOptions options;   // `steps` is 0 if unknown
+  Layout layout;
+  Layout statistics;         // one tensor for each layer with running means and variances
+  int optimizer_states = 0;  // number of optimizer state vectors, for recipes that average or reset them
+  long batch_size = 0, steps_per_epoch = 0;  // examples per step and steps per epoch; 0: unknown
+  // Polled on the caller's thread while it blocks in the TCP backend. Returning true fails the run.
+  std::function<bool()> interrupted = {};
+  std::vector<ConfigEntry> config_entries = {};  // further settings that must be equal on all processes
+  bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
+  bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
+  int threads = 1;                               // for passes over the parameters
+  long long model_step = 0;                      // the job's steps that a site's model contains
+  int min_sites = 1;                             // a site waits while its job has fewer
+  std::optional<long> resumed_step = {};         // a site's first step, or that up to which the log is kept
+  std::function<void(const ModelDownload::Progress&)> on_download = {};  // called before `interrupted`
+};
+
+}  // namespace tacit

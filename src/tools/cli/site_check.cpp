@@ -89,11 +89,11 @@ class SiteCheck final : public NodeProgram {
     if (engine_.size() < flags_.sites) return await_sites();
     sleep_for(dial_delay_s + report_delay_s);
     status_ = shared_status("{}");
-    const Json links = measure_links();
-    backend_.exchange_status(links.dump());
+    const Json report = {{"revision", 1}, {"links", measure_links()}};
+    backend_.exchange_status(report.dump());
     backend_.broadcast("");
     sleep_for(report_delay_s);
-    status_ = shared_status(links.dump());
+    status_ = shared_status(report.dump());
     return false;
   }
 
@@ -178,7 +178,8 @@ std::string describe_route(const Json& from, const Json& to) {
 // Returns false if a link could not be measured.
 bool add_link_rows(const Json& from, const Json& to, Table& table) {
   const auto source = from.at("name").get<std::string>(), target = to.at("name").get<std::string>();
-  const Json link = from.value("report", Json::object()).value(target, Json::object());
+  const Json link =
+      from.value("report", Json::object()).value("links", Json::object()).value(target, Json::object());
   table.rows.push_back({source, target, describe_route(from, to),
                         format_cell(link.value("round_trip_ms", unknown), 3),
                         format_cell(link.value("mbit_per_s", unknown), 3)});

@@ -4,6 +4,7 @@
 #include <future>
 #include <utility>
 
+#include "backends/tcp/traffic.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -48,9 +49,12 @@ void ControlChannel::dispatch(const MessageHeader& header) {
 }
 
 void ControlChannel::send(MessageType type, std::string_view text) {
-  if (!open_ || write_failed_) return;
-  queued_ += encode_message(type, text);
-  if (writing_.empty()) write();
+  queue(type, text);
+  if (writing_.empty() && !queued_.empty()) write();
+}
+
+void ControlChannel::queue(MessageType type, std::string_view text) {
+  if (open_ && !write_failed_) queued_ += encode_message(type, text);
 }
 
 void ControlChannel::write() {
@@ -74,7 +78,8 @@ ControlEndpoint::ControlEndpoint(Scheduler& loop, Membership& members, const Fai
     : loop_(loop),
       members_(members),
       policy_(policy),
-      tick_s_(std::clamp(policy.heartbeat_timeout_s / 8, 0.01, 0.25)) {
+      tick_s_(tick_interval_s(policy.heartbeat_timeout_s)),
+      heartbeat_ticks_(members.is_open() ? site_heartbeat_ticks(policy.heartbeat_timeout_s) : 1) {
   schedule_tick();
 }
 
@@ -82,6 +87,7 @@ void ControlEndpoint::schedule_tick() {
   tick_timer_ = loop_.after(tick_s_, [this] {
     schedule_tick();
     tick();
+    ++ticks_;
   });
 }
 
@@ -205,7 +211,7 @@ class Client final : public ControlEndpoint {
 
   void publish(const SiteReport& report) override {
     members_.record_site_report(report);
-    if (channel_ && channel_->unsent_bytes() == 0) channel_->send(MessageType::site_report, pack(report));
+    if (channel_) channel_->send(MessageType::site_report, pack(report));
   }
   void introduce(const RankInfo& info) override {
     if (channel_) channel_->send(MessageType::introduction, pack(info));
@@ -234,7 +240,8 @@ class Client final : public ControlEndpoint {
 
   void tick() override {
     if (disconnected_ || !channel_->is_open() || goodbye_sent_) return;
-    if (channel_->unsent_bytes() == 0) channel_->send(MessageType::heartbeat, make_heartbeat());
+    if (is_heartbeat_due() && channel_->unsent_bytes() == 0)
+      channel_->send(MessageType::heartbeat, make_heartbeat());
     if (members_.take_data_heartbeat(coordinator_.rank)) silent_ticks_ = 0;
     if (++silent_ticks_ <= timeout_ticks()) return;
     report({coordinator_.rank, timeout_message(), true});

@@ -1,5 +1,5 @@
 // The control plane: a connection from every rank to the coordinator, used for rendezvous, failure detection
-// and shutdown. It carries only small messages and heartbeats, sent several times per second regardless of
+// and shutdown. It carries only small messages and heartbeats, sent more than once per second regardless of
 // what the node is doing, so a busy data connection does not make a process look dead. Rank 0 is the initial
 // coordinator. In an elastic job, the oldest remaining member succeeds it.
 #pragma once
@@ -47,6 +47,8 @@ class ControlChannel {
   ControlChannel& operator=(const ControlChannel&) = delete;
 
   void send(MessageType type, std::string_view text);
+  // Queues a message that is written together with the next send(), which must follow at once.
+  void queue(MessageType type, std::string_view text);
   // Returns the number of bytes that have not been written yet.
   [[nodiscard]] std::size_t unsent_bytes() const { return queued_.size() + writing_.size(); }
   [[nodiscard]] bool is_open() const { return open_; }
@@ -113,6 +115,10 @@ class ControlEndpoint {
   [[nodiscard]] virtual bool is_drained() const = 0;
   // Called several times per second.
   virtual void tick() = 0;
+  // Returns true in every `count`-th of the ticks in which a heartbeat is sent.
+  [[nodiscard]] bool is_heartbeat_due(long count = 1) const {
+    return ticks_ % (count * heartbeat_ticks_) == 0;
+  }
   [[nodiscard]] bool is_elastic() const { return elastic_ && policy_.min_ranks > 0; }
 
   void check_rank(int rank) const;
@@ -132,6 +138,7 @@ class ControlEndpoint {
   Membership& members_;
   const FailurePolicy policy_;
   const double tick_s_;
+  const int heartbeat_ticks_;  // between two heartbeats
   std::vector<std::unique_ptr<ControlChannel>> rejected_;
 
  private:
@@ -139,6 +146,7 @@ class ControlEndpoint {
 
   Timer tick_timer_;
   bool elastic_ = false;
+  long ticks_ = 0;  // completed
   long heartbeats_ = 0;
   std::uint64_t round_ = 0;  // accessed only by the node's thread
   std::uint64_t result_round_ = 0;

@@ -243,9 +243,9 @@ void Coordinator::drop(int rank) {
 // Returns whether a member has sent a message recently. A killed rank's connection closes before its
 // replacement can connect.
 bool Coordinator::is_alive(int rank) const {
-  constexpr double recent_s = 1;
+  constexpr double max_delay_s = 0.75;  // of a heartbeat
   return !state(rank).evicted && state(rank).channel->is_open() &&
-         state(rank).silent_ticks * tick_s_ < recent_s;
+         (state(rank).silent_ticks - heartbeat_ticks_) * tick_s_ < max_delay_s;
 }
 
 void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
@@ -464,7 +464,7 @@ void Coordinator::fail_job(const std::string& error_message, ErrorKind kind) {
   if (members_.failure()) return;
   const std::string text = error_message.substr(0, max_failure_bytes);
   members_.fail(text, kind);
-  broadcast(MessageType::digest, digest());
+  broadcast(MessageType::digest, pack(digest()));
   broadcast(MessageType::failed, pack(FailureReport{.message = text, .kind = kind}));
 }
 
@@ -537,18 +537,29 @@ bool Coordinator::is_drained() const {
 }
 
 void Coordinator::tick() {
-  ++ticks_;
   if (members_.failure() || goodbye_sent_) return;
-  const std::size_t total_bytes = ranks_.size() * ranks_.size() * sizeof(StatusReport);
-  const bool sends_digest = ticks_ % (1 + total_bytes / digest_bytes) == 0;
-  const std::string statuses = sends_digest ? digest() : "", heartbeat = make_heartbeat();
-  for (const auto& peer : ranks_) {
-    if (!(peer->is_active() || peer->joining) || peer->channel->unsent_bytes() > 0) continue;
-    peer->channel->send(MessageType::heartbeat, heartbeat);
-    if (sends_digest) peer->channel->send(MessageType::digest, statuses);
-  }
+  if (is_heartbeat_due()) send_heartbeats();
   check_heartbeats();
   if (!members_.is_open()) check_round_timeout();  // a site that holds up the others leaves by itself
+}
+
+// Sends each rank the status of all others in one write.
+void Coordinator::send_heartbeats() {
+  const std::vector<StatusReport> all = digest();
+  const std::size_t total_bytes = all.size() * all.size() * sizeof(StatusReport);
+  const bool sends_digest =
+      is_heartbeat_due(1 + static_cast<long>(total_bytes / digest_bytes) / heartbeat_ticks_);
+  const std::string heartbeat = make_heartbeat();
+  for (int rank = 0; rank < members_.size(); ++rank) {
+    const RankState& peer = state(rank);
+    if (!(peer.is_active() || peer.joining) || peer.channel->unsent_bytes() > 0) continue;
+    if (sends_digest) {
+      std::vector<StatusReport> others = all;
+      std::erase_if(others, [rank](const StatusReport& report) { return report.rank == rank; });
+      peer.channel->queue(MessageType::digest, pack(std::move(others)));
+    }
+    peer.channel->send(MessageType::heartbeat, heartbeat);
+  }
 }
 
 // If all peers time out at once, the coordinator assumes that it is the one that was partitioned and exits,
@@ -623,12 +634,12 @@ void Coordinator::broadcast(MessageType type, const std::string& text) {
   }
 }
 
-std::string Coordinator::digest() const {
+std::vector<StatusReport> Coordinator::digest() const {
   std::vector<StatusReport> all;
   for (int rank = 0; rank < members_.size(); ++rank) {
     if (state(rank).channel && !state(rank).evicted) all.push_back(members_.last_report(rank));
   }
-  return pack(all);
+  return all;
 }
 
 }  // namespace tacit::tcp

@@ -68,6 +68,7 @@ class Coordinator final : public ControlEndpoint {
   void complete_round();
   void deliver_when_flushed();
   [[nodiscard]] bool is_done() const { return pending_result_ && pending_result_->kind == RoundKind::finish; }
+  void send_heartbeats();
   void check_heartbeats();
   void check_round_timeout();
   [[nodiscard]] Generation next_generation(const std::vector<int>& lost, const std::string& reason) const;
@@ -75,7 +76,7 @@ class Coordinator final : public ControlEndpoint {
                         const std::string& details = "", ErrorKind kind = ErrorKind::peer_lost);
   void send_failure(int rank, const std::string& message, ErrorKind kind = ErrorKind::peer_lost);
   void broadcast(MessageType type, const std::string& text);
-  [[nodiscard]] std::string digest() const;
+  [[nodiscard]] std::vector<StatusReport> digest() const;
   [[nodiscard]] RankState& state(int rank) const { return *ranks_[static_cast<std::size_t>(rank)]; }
 
   std::vector<std::unique_ptr<RankState>> ranks_;
@@ -88,7 +89,6 @@ class Coordinator final : public ControlEndpoint {
   std::string recovery_reason_;
   double recovery_start_s_ = 0;
   const std::function<void(std::vector<int> absent)> probe_;
-  std::size_t ticks_ = 0;
   Combiner combine_;
   std::optional<RoundMessage> pending_result_;  // held until it has been sent to all ranks
   Timer report_timer_, recovery_timer_;

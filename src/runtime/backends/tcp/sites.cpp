@@ -13,6 +13,7 @@
 #include "backends/tcp/control_plane.h"
 #include "backends/tcp/forwarder.h"
 #include "backends/tcp/job_name.h"
+#include "backends/tcp/traffic.h"
 #include "base/system.h"
 #include "base/text.h"
 
@@ -24,9 +25,6 @@ using nlohmann::ordered_json;
 constexpr const char* public_job_name = "sites";  // the real one is sent after authentication
 constexpr std::size_t max_name_size = 47;
 constexpr double dial_s = 3;  // for a TCP connection; the handshake takes several more round trips
-constexpr double report_interval_s = 1;
-// A callback is renewed often while the other site may need one, and otherwise rarely.
-constexpr double unsettled_interval_s = 1, settled_interval_s = 10;
 // A first site that may have belonged to a running job waits this long for its callbacks.
 constexpr double discovery_s = 3;
 
@@ -159,6 +157,15 @@ class SiteRendezvous final : public Rendezvous {
     double contact_s = -std::numeric_limits<double>::infinity();  // the last one, in either direction
   };
 
+  // The state whose changes a site reports at once. A new generation may have missed earlier reports.
+  struct Connectivity {
+    std::uint32_t generation = 0;
+    bool has_quorum = true;
+    std::map<std::string, std::string> dial_errors = {}, forwarders = {};  // by the other site's name
+
+    bool operator==(const Connectivity&) const = default;
+  };
+
   DialResult connect_to_job(const std::function<DialResult(const Hello& found)>& connect);
   void tick();
   void open_callback(int rank);
@@ -171,6 +178,9 @@ class SiteRendezvous final : public Rendezvous {
   [[nodiscard]] Target direct_target(int rank, double deadline_s) const;
   [[nodiscard]] std::optional<Target> choose_forwarder(int rank) const;
   void forward(AuthenticatedPeer peer);
+  [[nodiscard]] ordered_json byte_counts() const;
+  [[nodiscard]] Connectivity connectivity() const;
+  [[nodiscard]] bool is_report_due() const;
   void publish_report();
   void record_job_of(const Hello& other);
   [[nodiscard]] std::optional<std::string> mismatch_with(const Hello& other) const {
@@ -199,6 +209,7 @@ class SiteRendezvous final : public Rendezvous {
   Hello joined_;  // of the coordinator that this site has asked for admission
   std::uint64_t started_ms_ = 0;
   std::string script_report_ = "{}", report_revision_;
+  Connectivity reported_;
   double reported_s_ = 0;
   Timer timer_;
 };
@@ -476,7 +487,7 @@ void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
 }
 
 void SiteRendezvous::tick() {
-  constexpr double tick_s = 0.25, recent_s = 2;
+  constexpr double tick_s = 0.25, recent_s = 2.5;
   timer_ = loop_.after(tick_s, [this] { tick(); });
   if (members_.failure()) return;
   const bool is_starting = members_.started_generation().number != members_.generation().number;
@@ -487,7 +498,7 @@ void SiteRendezvous::tick() {
     if (loop_.now() >= callback.dialed_s + (is_settled ? settled_interval_s : unsettled_interval_s))
       open_callback(rank);
   }
-  if (loop_.now() >= reported_s_ + report_interval_s) publish_report();
+  if (is_report_due()) publish_report();
 }
 
 void SiteRendezvous::open_callback(int rank) {
@@ -514,20 +525,39 @@ void SiteRendezvous::open_callback(int rank) {
   });
 }
 
-void SiteRendezvous::publish_report() {
-  reported_s_ = loop_.now();
-  if (control_plane_.control() == nullptr) return;
+ordered_json SiteRendezvous::byte_counts() const {
   const auto [sent, received] = members_.traffic();
-  ordered_json report = {{"sent_bytes", sent},
-                         {"received_bytes", received},
-                         {"forwarded_bytes", forwarder_.forwarded_bytes()},
-                         {"cannot_dial", ordered_json::object()}};
-  for (const int rank : members_.generation().members) {
+  return {
+      {"sent_bytes", sent}, {"received_bytes", received}, {"forwarded_bytes", forwarder_.forwarded_bytes()}};
+}
+
+SiteRendezvous::Connectivity SiteRendezvous::connectivity() const {
+  const Generation generation = members_.generation();
+  Connectivity result{generation.number, members_.has_quorum()};
+  for (const int rank : generation.members) {
+    const std::string& name = members_.member(rank).host;
     const std::string& error = callbacks_[static_cast<std::size_t>(rank)].error;
-    if (!error.empty()) report["cannot_dial"][members_.member(rank).host] = error;
+    if (!error.empty()) result.dial_errors[name] = error;
     if (const auto via = dialer_.forwarders().find(rank); via != dialer_.forwarders().end())
-      report["forwarders"][members_.member(rank).host] = members_.member(via->second).host;
+      result.forwarders[name] = members_.member(via->second).host;
   }
+  return result;
+}
+
+// Without a quorum, sites connect without a new generation, and learn from a report that they must wait.
+bool SiteRendezvous::is_report_due() const {
+  const double interval_s =
+      members_.has_quorum() ? site_report_interval_s(settings_.heartbeat_timeout_s) : unsettled_interval_s;
+  return loop_.now() >= reported_s_ + interval_s || connectivity() != reported_;
+}
+
+void SiteRendezvous::publish_report() {
+  if (control_plane_.control() == nullptr) return;
+  reported_s_ = loop_.now();
+  reported_ = connectivity();
+  ordered_json report = byte_counts();
+  report["cannot_dial"] = reported_.dial_errors;
+  if (!reported_.forwarders.empty()) report["forwarders"] = reported_.forwarders;
   report["report"] = ordered_json::parse(script_report_, nullptr, false);
   control_plane_.control()->publish({identity_.rank, members_.has_quorum(), report.dump()});
 }
@@ -581,6 +611,7 @@ std::string SiteRendezvous::job_status() const {
                          {"silent_s", rank == identity_.rank ? 0 : members_.last_report(rank).age_s}};
     const ordered_json report = ordered_json::parse(members_.site_report(rank), nullptr, false);
     if (report.is_object()) site.update(report);
+    if (rank == identity_.rank) site.update(byte_counts());
     status["sites"].push_back(site);
   }
   return status.dump();

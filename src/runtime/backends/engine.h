@@ -64,6 +64,9 @@ class Engine {
   virtual Request exchange(const Exchange& exchange) = 0;
   virtual Request all_reduce(const AllReduceOp& all_reduce) = 0;
 
+  // See CoalescingScope.
+  virtual void set_coalescing(bool /*enabled*/) {}
+
   // Allows later rounds to repeat the steps of earlier ones, as they do after a state has been loaded. All
   // nodes must call it between the same rounds.
   virtual void rewind() {}
@@ -101,6 +104,19 @@ class Engine {
   [[nodiscard]] virtual bool is_complete(int /*id*/) const { return false; }
   virtual void release(int id) = 0;
   virtual void wait_sent(int id) = 0;
+};
+
+// Lets messages that have only scalars share a packet with the next message to the same peer. They are sent
+// at the latest when the node blocks in a wait or the scope ends. Scopes do not nest.
+class CoalescingScope {
+ public:
+  explicit CoalescingScope(Engine& engine) : engine_(engine) { engine_.set_coalescing(true); }
+  ~CoalescingScope() { engine_.set_coalescing(false); }
+  CoalescingScope(const CoalescingScope&) = delete;
+  CoalescingScope& operator=(const CoalescingScope&) = delete;
+
+ private:
+  Engine& engine_;
 };
 
 // A move-only handle to an open round. Call wait_sent() before overwriting the round's send buffers.

@@ -36,6 +36,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   Request exchange(const Exchange& exchange) override;
   Request all_reduce(const AllReduceOp& op) override;
 
+  void set_coalescing(bool enabled) final { transport_.set_coalescing(enabled); }
   void rewind() final { rewinds_ = (rewinds_ + 1) % (1 << 14); }
 
   bool sends_copies() const override { return true; }

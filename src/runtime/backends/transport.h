@@ -68,6 +68,9 @@ class Transport {
   // any error, such as a size mismatch.
   virtual void send(const SendOp& op) = 0;
   virtual void receive(const ReceiveOp& op) = 0;
+  // While enabled, a message that has only scalars may be held until the next send to its peer. wait()
+  // disables it. Neither blocks nor throws.
+  virtual void set_coalescing(bool /*enabled*/) {}
   // Returns true once `pending`, which the observer decrements, is zero, or false after `seconds`. Throws
   // Error naming the failed rank if the job has failed, and MembershipChanged if its membership has changed.
   virtual bool wait(const std::atomic<int>& pending, double seconds) = 0;

@@ -81,6 +81,7 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   // The last node to send may have received the previous round before its own messages had arrived.
   scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   has_begun_ = has_mean_ = false;
+  const CoalescingScope coalescing(node_.engine);  // the update's norm travels with its message
   if (!accepts(update)) all_reduce_.clear_message();
   if (node_.update_rejected || scalars_.next_weight() == 0) lookahead = 0;
   if (lookahead > 0 && measures_update()) measure_decay_speed(update.squared_norm);

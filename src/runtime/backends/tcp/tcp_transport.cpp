@@ -92,6 +92,11 @@ class TcpTransport::Connection final : private FrameSink {
   // Writes newly posted data: directly if it is small and the stream is idle, and otherwise on the loop
   // thread.
   void write(Lock& lock);
+  // Delays newly posted data until the next write(), unless the stream is busy anyway. Call before posting.
+  void hold() {
+    if (is_idle()) writing_ = Writing::held;
+  }
+  [[nodiscard]] bool is_held() const { return writing_ == Writing::held; }
   // Signals a newly posted receive, for which a frame may be parked.
   void on_receive_posted(const Tag& tag);
   // Processes a parked frame whose receive has been posted. Returns false if there is none.
@@ -105,7 +110,8 @@ class TcpTransport::Connection final : private FrameSink {
   // processed.
   enum class Reading : unsigned char { idle, in_progress, parked, ready, parsing, closed };
   // direct: a thread is in a nonblocking write. stalled: the rest must wait until the stream is writable.
-  enum class Writing : unsigned char { idle, direct, stalled, in_progress };
+  // held: see hold().
+  enum class Writing : unsigned char { idle, held, direct, stalled, in_progress };
 
   std::optional<Destination> match(const Frame& frame) override;
   void complete(const Frame& frame) override;
@@ -256,6 +262,7 @@ bool TcpTransport::Connection::resume(Lock& lock) {
 }
 
 void TcpTransport::Connection::write(Lock& lock) {
+  if (is_held()) writing_ = Writing::idle;
   if (!stream_ || stopped_ || writing_ != Writing::idle) return;  // the data is picked up later
   if (send_queue.is_small()) write_batch(lock);
   if (!is_idle() || transport_.completions_.needs_dispatch()) transport_.schedule(*this);
@@ -285,7 +292,7 @@ void TcpTransport::Connection::flush() {
     write_batch(lock);
     transport_.completions_.dispatch(lock);
   }
-  if (stopped_ || writing_ == Writing::direct || writing_ == Writing::in_progress) return;
+  if (stopped_ || is_held() || writing_ == Writing::direct || writing_ == Writing::in_progress) return;
   if (writing_ == Writing::idle) return transport_.schedule(*this);
   writing_ = Writing::in_progress;
   lock.unlock();
@@ -485,12 +492,31 @@ void TcpTransport::send(const SendOp& op) {
   Lock lock(mutex_);
   if (stopped_) return;
   Peer& to = peer(op.peer);
+  const bool may_hold = is_coalescing_ && op.payload.empty() && !op.scalars.empty();
   const std::size_t first = op.first / chunk_bytes;
   for (std::size_t k = 0; k < streams; ++k) {
     const std::size_t at = (first + (k + streams - first % streams) % streams) * chunk_bytes;
     if (at >= op.last && at != op.first) continue;
-    to.connections[k]->send_queue.post(op, at, streams * chunk_bytes);
-    to.connections[k]->write(lock);
+    Connection& connection = *to.connections[k];
+    if (may_hold) connection.hold();
+    connection.send_queue.post(op, at, streams * chunk_bytes);
+    if (!may_hold || !connection.is_held()) connection.write(lock);
+  }
+}
+
+void TcpTransport::set_coalescing(bool enabled) {
+  Lock lock(mutex_);
+  if (!enabled) return end_coalescing(lock);
+  is_coalescing_ = true;
+}
+
+void TcpTransport::end_coalescing(Lock& lock) {
+  if (!is_coalescing_) return;
+  is_coalescing_ = false;
+  // A write releases the mutex, so peers may be added, which leaves the map's iterators valid.
+  for (const auto& [rank, to] : peers_) {
+    Connection& connection = *to->connections.front();
+    if (connection.is_held()) connection.write(lock);
   }
 }
 
@@ -515,6 +541,7 @@ void TcpTransport::throw_if_failed(Lock& lock) {
 bool TcpTransport::wait(const std::atomic<int>& pending, double seconds) {
   const auto deadline = std::chrono::steady_clock::now() + to_duration(seconds);
   Lock lock(mutex_);
+  end_coalescing(lock);
   for (;;) {
     if (pending == 0) return true;
     if (std::exchange(failed_, false)) {

@@ -113,6 +113,7 @@ class TcpTransport final : public Transport {
   void attach(TransportObserver* observer) override;
   void send(const SendOp& op) override;
   void receive(const ReceiveOp& op) override;
+  void set_coalescing(bool enabled) override;
   bool wait(const std::atomic<int>& pending, double seconds) override;
   bool recovers_from_timeout(int peer) override;
   void publish(const Status& status) override {
@@ -136,6 +137,7 @@ class TcpTransport final : public Transport {
   Peer& peer(int rank);
   void service();
   void schedule(Connection& connection);
+  void end_coalescing(Lock& lock);
   void report_failure(int peer, const std::string& message);
   void throw_if_failed(Lock& lock);
 
@@ -150,6 +152,7 @@ class TcpTransport final : public Transport {
   std::vector<Connection*> connections_;            // of all peers
   std::vector<int> to_dial_;                        // peers not yet dialed
   std::vector<Connection*> scheduled_, servicing_;  // connections for the loop thread to service
+  bool is_coalescing_ = false;
   bool failed_ = false, closing_ = false, stopped_ = false;
 };
 

@@ -25,6 +25,11 @@ TrafficKind traffic_kind(Channel channel) {
   }
 }
 
+bool carries_model_data(Channel channel) {
+  return traffic_kind(channel) != TrafficKind::averages || channel == Channel::average ||
+         channel == Channel::momentum || channel == Channel::user;
+}
+
 void Averager::clear() {
   inputs_.clear();
   weighted_.clear();

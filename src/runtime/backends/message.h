@@ -37,6 +37,8 @@ std::string_view name_of(Channel channel);
 enum class TrafficKind : unsigned char { gradients, gossip, averages };
 inline constexpr std::size_t traffic_kinds = 3;
 TrafficKind traffic_kind(Channel channel);
+// Returns false for the channels whose payloads count as control traffic.
+bool carries_model_data(Channel channel);
 
 // The nodes first, first + stride, ... (`count` of them).
 struct Group {

@@ -3,6 +3,8 @@
 namespace tacit::tcp {
 
 void Forwarder::connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server) {
+  client->begin_payload();
+  server->begin_payload();
   Link& link = links_.emplace_back();
   link.client = {std::move(client), &link.server};
   link.server = {std::move(server), &link.client};

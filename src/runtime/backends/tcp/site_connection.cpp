@@ -16,6 +16,7 @@ class SiteConnection final : public PeerConnection {
       : loop_(loop), tick_s_(heartbeat_timeout_s / max_silent_ticks) {
     loop_.run([&] {
       const auto on_message = [this](MessageType type, std::string_view text) { read(type, text); };
+      stream->begin_payload();
       channel_.emplace(
           std::move(stream),
           ControlChannel::Callbacks{on_message, [this](const auto&) { close(); }, [this] { write(); }});

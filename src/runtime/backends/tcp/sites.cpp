@@ -527,8 +527,13 @@ void SiteRendezvous::open_callback(int rank) {
 
 ordered_json SiteRendezvous::byte_counts() const {
   const auto [sent, received] = members_.traffic();
-  return {
-      {"sent_bytes", sent}, {"received_bytes", received}, {"forwarded_bytes", forwarder_.forwarded_bytes()}};
+  const SentBytes bytes = sent_bytes(*tls_);
+  return {{"sent_bytes", sent},
+          {"received_bytes", received},
+          {"payload_bytes", bytes.payload},
+          {"control_bytes", bytes.control},
+          {"header_bytes", bytes.headers},
+          {"forwarded_bytes", forwarder_.forwarded_bytes()}};
 }
 
 SiteRendezvous::Connectivity SiteRendezvous::connectivity() const {

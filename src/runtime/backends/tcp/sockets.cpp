@@ -16,6 +16,8 @@
 #include <optional>
 #include <string_view>
 
+#include "backends/tcp/traffic.h"
+
 namespace tacit::tcp {
 namespace {
 
@@ -122,6 +124,17 @@ double unacknowledged_s(int socket) {
 bool all_acknowledged(int socket) {
   const auto state = read_tcp_info(socket);
   return !state || (state->tcpi_unacked == 0 && state->tcpi_notsent_bytes == 0);
+}
+
+std::size_t sent_overhead_bytes(int socket) {
+  const auto state = read_tcp_info(socket);
+  if (!state) return 0;
+  sockaddr_in6 address{};
+  socklen_t size = sizeof address;
+  getsockname(socket, reinterpret_cast<sockaddr*>(&address), &size);
+  const bool is_ipv6 = address.sin6_family == AF_INET6 && !IN6_IS_ADDR_V4MAPPED(&address.sin6_addr);
+  const bool has_timestamps = (state->tcpi_options & TCPI_OPT_TIMESTAMPS) != 0;
+  return state->tcpi_segs_out * packet_header_bytes(is_ipv6, has_timestamps) + state->tcpi_bytes_retrans;
 }
 
 }  // namespace tacit::tcp

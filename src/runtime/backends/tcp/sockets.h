@@ -1,6 +1,8 @@
 // Socket options and queries that Asio does not provide.
 #pragma once
 
+#include <cstddef>
+
 namespace tacit::tcp {
 
 // Closes the socket in child processes after exec or fork, such as PyTorch data loader workers. An inherited
@@ -24,5 +26,7 @@ void configure_socket(int socket);
 double unacknowledged_s(int socket);
 // See Stream::all_acknowledged().
 bool all_acknowledged(int socket);
+// Returns the bytes that a socket has sent in addition to its data: packet headers, ACKs and retransmissions.
+std::size_t sent_overhead_bytes(int socket);
 
 }  // namespace tacit::tcp

@@ -144,6 +144,7 @@ struct TcpTransport::Peer {
 };
 
 void TcpTransport::Connection::open(std::unique_ptr<Stream> stream) {
+  stream->begin_payload();
   {
     const Lock lock(transport_.mutex_);
     stream_ = std::move(stream);
@@ -316,6 +317,8 @@ void TcpTransport::Connection::write_rest() {
 // Requires the mutex.
 void TcpTransport::Connection::on_batch_written() {
   for (const Frame& frame : send_queue.frames()) {
+    const std::size_t control_bytes = carries_model_data(frame.channel) ? 0 : frame.length;
+    stream_->count_as_overhead(frame.scalar_count * sizeof(double) + control_bytes, header_bytes);
     if (frame.kind != FrameKind::chunk) continue;
     transport_.members_.count_traffic(header_bytes + frame.length, 0);
     transport_.completions_.add(

@@ -9,6 +9,7 @@
 
 #include "base/error.h"
 #include "simulator/mailboxes.h"
+#include "simulator/site_traffic.h"
 
 namespace tacit {
 namespace {
@@ -57,10 +58,27 @@ std::span<std::byte> shared_block(std::vector<ReceiveBufferPool::Block>& blocks,
 // slice of every all-reduce that all members have posted, and complete_all_reduces() finishes them.
 class SimNetwork : public Mailboxes {
  public:
-  SimNetwork(const NetworkModel& model, int nodes)
-      : Mailboxes(nodes, /*blocking=*/false), model_(model), clocks_(static_cast<std::size_t>(nodes)) {}
+  SimNetwork(const NetworkModel& model, int nodes, bool connects_sites)
+      : Mailboxes(nodes, /*blocking=*/false),
+        model_(model),
+        clocks_(static_cast<std::size_t>(nodes)),
+        connects_sites_(connects_sites) {
+    if (!connects_sites) return;
+    coordinator_fraction_ = site_traffic::available_fraction(0, nodes, model.inter_host.s_per_byte);
+    member_fraction_ = site_traffic::available_fraction(1, nodes, model.inter_host.s_per_byte);
+  }
 
   NodeClock& clock(int rank) { return clocks_[static_cast<std::size_t>(rank)]; }
+
+  // Returns the bytes with which a message occupies a link. Only sites are charged for headers.
+  [[nodiscard]] double wire_bytes(Channel channel, const Message& message) const {
+    return connects_sites_ ? site_traffic::message_bytes(channel, message)
+                           : static_cast<double>(message.size());
+  }
+  // Returns the fraction of a node's outgoing link that the control plane leaves.
+  [[nodiscard]] double available_fraction(int rank) const {
+    return rank == 0 ? coordinator_fraction_ : member_fraction_;
+  }
 
   // Called by the first member of each group.
   void add_all_reduce(const AllReduceOp& op) {
@@ -89,6 +107,14 @@ class SimNetwork : public Mailboxes {
     return true;
   }
 
+  [[nodiscard]] double all_reduce_s(const AllReduceOp& op) const {
+    if (!connects_sites_ || op.group.count == 1)
+      return model_.all_reduce_s(op.group, static_cast<double>(op.size()));
+    const double sent_bytes = site_traffic::all_reduce_bytes(op) / available_fraction(op.group.first);
+    const double vectors_sent = 2.0 * (op.group.count - 1) / op.group.count;
+    return model_.all_reduce_s(op.group, sent_bytes / vectors_sent);
+  }
+
   // Returns the scalars through each member's own slot. All members finish at the same simulated time.
   void complete(const AllReduceOp& op) {
     sums_.resize(op.scalars.size());
@@ -100,7 +126,7 @@ class SimNetwork : public Mailboxes {
         const NodeClock& member_clock = clock(op.group.member(k));
         begin_s = std::max({begin_s, member_clock.sends_until_s, member_clock.receives_until_s});
       }
-      end_s = begin_s + model_.all_reduce_s(op.group, static_cast<double>(op.size()));
+      end_s = begin_s + all_reduce_s(op);
     }
     for (int k = 0; k < op.group.count; ++k) {
       const int member = op.group.member(k);
@@ -115,6 +141,8 @@ class SimNetwork : public Mailboxes {
 
   const NetworkModel& model_;
   std::vector<NodeClock> clocks_;
+  const bool connects_sites_;
+  double coordinator_fraction_ = 1, member_fraction_ = 1;
   std::mutex mutex_;
   std::vector<AllReduceOp> all_reduces_;
   std::vector<double> sums_;
@@ -165,7 +193,9 @@ class SimEngine final : public MailboxEngine, public SiteClock {
     for (std::size_t k = 0; k < slot.to.size(); ++k) {
       const std::size_t index = (static_cast<std::size_t>(successor) + k) % slot.to.size();
       const Link& link = settings_.network.link(rank_, slot.to[index]);
-      const double sent_s = clock_.send(link.busy_s(static_cast<double>(exchange.message_for(index).size())));
+      double bytes = network_.wire_bytes(exchange.channel, exchange.message_for(index));
+      if (k == 0 && exchange.is_confirmed) bytes += network_.wire_bytes(exchange.channel, {});
+      const double sent_s = clock_.send(link.busy_s(bytes) / network_.available_fraction(rank_));
       slot.arrival_s[index] = sent_s + link.latency_s;
     }
     if (exchange.channel != Channel::record) round_sent_s_ = clock_.sends_until_s;
@@ -221,7 +251,7 @@ class SimEngine final : public MailboxEngine, public SiteClock {
         const Slot& slot = *round.slots[k];
         const Link& link = settings_.network.link(round.from[k], rank_);
         arrivals_.push_back({slot.arrival_s[slot.index_of(rank_)],
-                             link.busy_s(static_cast<double>(round.messages[k].size()))});
+                             link.busy_s(network_.wire_bytes(round.channel, round.messages[k]))});
       }
       clock_.receive(arrivals_);
     }
@@ -245,7 +275,7 @@ class Simulation {
   Simulation(const SimSettings& settings, int nodes, ChurnSimulator& churn)
       : threads_(std::min(settings.threads, nodes)),
         churn_(churn),
-        network_(settings.network, nodes),
+        network_(settings.network, nodes, !settings.speeds.empty()),
         barrier_(threads_),
         workers_(static_cast<std::size_t>(threads_)) {
     for (int rank = 0; rank < nodes; ++rank)

@@ -2,6 +2,7 @@
 the wire.
 """
 
+import json
 import pathlib
 import re
 import shutil
@@ -44,6 +45,21 @@ class Doctor(cluster.HostsTestCase):
         for row in (r"host1 +host2 +reverse", r"host2 +host1 +direct"):
             # The link's rate is 200.
             self.assertLess(float(re.search(row + r" +\S+ +(\S+)", outputs[0])[1]), 210)
+
+    def test_counts_the_bytes_that_the_interface_sends(self):
+        def sent():
+            # Unlike the device, the queue counts the headers of each segment of a GSO packet.
+            statistics = firewalls.run(1, "tc", "-s", "qdisc", "show", "dev", "eth0")
+            return int(re.search(r"Sent (\d+)", statistics)[1])
+
+        before = sent()
+        codes, outputs = self.doctor(2, "--json")
+        self.assertEqual(codes, [0, 0], outputs)
+        status, _ = json.JSONDecoder().raw_decode(outputs[0], outputs[0].index("{"))
+        site = status["sites"][0]
+        headers = sent() - before - site["payload_bytes"] - site["control_bytes"]
+        self.assertAlmostEqual(site["header_bytes"] / headers, 1, delta=0.05)
+        self.assertLess(site["control_bytes"], site["payload_bytes"] / 100)
 
     def test_reports_an_unreachable_first_site(self):
         self.refuse_inbound(1)

@@ -57,6 +57,16 @@ def test_equal_sites_reach_the_model_of_ranks(tmp_path, method):
     assert simulate(tmp_path, method, "sites=[1]")[1] == simulate(tmp_path, method, "sites=[]")[1]
 
 
+@pytest.mark.parametrize("method", ["gossip-pga", "parallel"])
+def test_sites_pay_for_headers_and_control_traffic(tmp_path, method):
+    def transfer_s(speeds):
+        records, _ = simulate(tmp_path, method, f"sites={speeds}", "quadratic(dim=100000)")
+        return last(records, "time_s") - 0.1 * STEPS
+
+    # Three packet headers for two segments add 7%, and the coordinator's control plane 2%.
+    assert transfer_s([1]) / transfer_s([]) == pytest.approx(1.09, abs=0.02)
+
+
 def test_auto_weights_each_sample_equally(tmp_path):
     """With small steps, the model moves toward each site's optimum in proportion to the site's
     speed.

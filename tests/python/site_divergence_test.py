@@ -1,7 +1,6 @@
 """Sites repair a bit that has flipped in one copy of the shared model."""
 
 import random
-import warnings
 
 import pytest
 import torch
@@ -14,7 +13,7 @@ from tacit.torch._replica._checksums import model_checksum
 def train_with_fault(directory, steps_after_faults, is_faulty=False, **options):
     """Flip the lowest bit of the last bias, which training does not change, on the last rank.
 
-    Return the warnings, any error, the last call, and what can be saved afterwards.
+    Return any error, the last call, and what can be saved afterwards.
     """
 
     def train(steps):
@@ -33,20 +32,17 @@ def train_with_fault(directory, steps_after_faults, is_faulty=False, **options):
     train(40)
     message = ""
     call = "step"
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        try:
-            for steps in steps_after_faults:
-                if is_faulty and dist.get_rank() == 1:
-                    site._driver.model._state._shared.view(torch.int32)[-1] ^= 1
-                train(steps)
-            call = "end"
-            site.end()
-        except tacit.Error as error:
-            message = str(error)
+    try:
+        for steps in steps_after_faults:
+            if is_faulty and dist.get_rank() == 1:
+                site._driver.model._state._shared.view(torch.int32)[-1] ^= 1
+            train(steps)
+        call = "end"
+        site.end()
+    except tacit.Error as error:
+        message = str(error)
     with site.shared_model():
         return {
-            "warnings": [str(one.message) for one in caught if "models differ" in str(one.message)],
             "error": message,
             "call": call,
             "samples": site.state_dict()["samples"],
@@ -64,9 +60,8 @@ def run_job(cluster, steps):
     ]
     results = [result for site in sites for result in site.result(180) or [None]]
     assert all(results), cluster.describe()
-    for result in results[0], results[1], results[3]:
-        (warning,) = result["warnings"]
-        assert "differ in tensor bias: site a, site c versus site b" in warning
+    for site in sites:
+        assert site.output.count("differ in tensor bias: site a, site c versus site b") == 1
     return results
 
 

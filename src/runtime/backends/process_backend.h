@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "backends/backend.h"
+#include "backends/decision_log.h"
 #include "backends/peer_connection.h"
 
 namespace tacit {
@@ -62,7 +63,11 @@ class ProcessBackend : public Backend {
   // empty. Backends that cannot interrupt a wait ignore it.
   void set_poll_callback(std::function<void()> callback) { poll_callback_ = std::move(callback); }
 
+  [[nodiscard]] DecisionLog& decisions() { return decisions_; }
+
  protected:
+  explicit ProcessBackend(DecisionLog decisions = {}) : decisions_(std::move(decisions)) {}
+
   void poll() const {
     if (poll_callback_) poll_callback_();
   }
@@ -74,6 +79,7 @@ class ProcessBackend : public Backend {
   virtual std::string change_membership(std::unique_ptr<NodeState> /*program*/) { return ""; }
 
   std::function<void()> poll_callback_;
+  DecisionLog decisions_;
 };
 
 // Calls `wait(seconds)` in slices of 100 ms with `poll`, if set, in between. Returns false on timeout.

@@ -96,7 +96,12 @@ void ProcessEngine::wait_sent(int id) {
 }
 
 void ProcessEngine::await(int id, const std::atomic<int>& pending) {
-  if (pending == 0) return;
+  decisions_.begin_wait();
+  if (pending != 0) block(id, pending);
+  decisions_.end_wait();
+}
+
+void ProcessEngine::block(int id, const std::atomic<int>& pending) {
   const double begin = now();
   transport_.publish(status_ = waiting_status(id, begin));
   const auto wait = [&](double seconds) {
@@ -144,7 +149,9 @@ void ProcessEngine::fail_timeout(int id, double since) const {
 
 void ProcessEngine::begin_compute() {
   ++progress_;
+  decisions_.begin_wait();
   if (transport_.membership_changed()) throw MembershipChanged();
+  decisions_.end_wait();
   status_.activity = ProcessActivity::computing;
   status_.since = status_.now = now();
   ++status_.step;

@@ -12,6 +12,7 @@
 #include <type_traits>
 #include <utility>
 
+#include "backends/replay_backend.h"
 #include "backends/tcp/sites.h"
 #include "base/error.h"
 #include "base/scope_exit.h"
@@ -221,6 +222,12 @@ void create_backend(tacit_session& session) {
       fail("a site takes neither min_ranks nor timeout_s outside of its spec");
     tacit::Args args(spec);
     return void(session.backend = tacit::tcp::make_backend(tacit::tcp::parse_site_settings(args)));
+  }
+  if (spec.name == "replay") {
+    tacit::Args args(spec);
+    const std::string file = args.text("decision_log", "", "File that the backend `site` has written");
+    args.reject_unused();
+    return void(session.backend = tacit::make_replay_backend(file));
   }
   if (spec.name == "sim" || spec.name == "threads")
     fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",

@@ -34,6 +34,8 @@ void AverageScalars::open(const UpdateScale::Update& update) {
            stats.timed_steps > 0 ? stats.computed_s / stats.timed_steps : 0.0,
            stats.waited_s};
   if (node_.method.schedule->adapts_to_link) share_times(stats);
+  if (node_.method.schedule->adapts_to_link || node_.method.schedule->wants_times)
+    node_.engine.reproduce("times", std::span(sums_).subspan(joining_term, first_of_scale - joining_term));
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
   // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this

@@ -98,8 +98,9 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
 // would be stale by the next one.
 void LookaheadRound::commit_update() {
   is_delayed_ = false;
-  const auto rate = node_.joining_bytes_per_s();
-  if (rate && !node_.batch.out_of_data) return commit_sparse_update(*rate);
+  double bits = joining_bits();
+  node_.engine.reproduce("bits", {&bits, 1});
+  if (std::isfinite(bits)) return commit_sparse_update(bits);
   const bool withheld = std::exchange(withholds_, false);
   const bool is_accepted = accepts(take_update({1, withheld ? 1.0F : 0.0F, 1, 0}));
   scalars_.open({});
@@ -115,12 +116,19 @@ void LookaheadRound::commit_update() {
   node_.clear_residuals();
 }
 
-// Commits only as much as a joining site can follow. The residual and the trained model keep the rest.
-void LookaheadRound::commit_sparse_update(double bytes_per_s) {
+// Returns the bits per element that a joining site can follow in this round, or infinity if there is none.
+double LookaheadRound::joining_bits() {
   constexpr double guessed_bytes_per_s = 1e6;
+  const auto rate = node_.joining_bytes_per_s();
+  if (!rate || node_.batch.out_of_data) return INFINITY;
   const auto elements = static_cast<double>(node_.layout.size());
-  if (std::isinf(bytes_per_s)) bytes_per_s = std::min(elements, guessed_bytes_per_s);
-  const double now_s = node_.engine.now(), bits = 8 * bytes_per_s * (now_s - committed_s_) / elements;
+  const double bytes_per_s = std::isinf(*rate) ? std::min(elements, guessed_bytes_per_s) : *rate;
+  return 8 * bytes_per_s * (node_.engine.now() - committed_s_) / elements;
+}
+
+// Commits only a message of that size. The residual and the trained model keep the rest.
+void LookaheadRound::commit_sparse_update(double bits) {
+  const double now_s = node_.engine.now();
   const bool encodes = bits >= codec::sparse::min_bits;
   if (encodes) all_reduce_.begin(bits, Slicing::none);
   const bool is_accepted = accepts(take_update({1, withholds_ ? 1.0F : 0.0F, 1, encodes ? 1.0F : 0.0F}));

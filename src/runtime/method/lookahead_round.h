@@ -48,7 +48,8 @@ class LookaheadRound final : public Average {
   [[nodiscard]] float planned_lookahead() const;
   [[nodiscard]] float planned_lead() const;
   void commit_update();
-  void commit_sparse_update(double bytes_per_s);
+  [[nodiscard]] double joining_bits();
+  void commit_sparse_update(double bits);
   [[nodiscard]] UpdateScale::Update take_update(Weights weights);
   [[nodiscard]] bool accepts(const UpdateScale::Update& update);
   [[nodiscard]] double anchor_squared_norm();

@@ -132,12 +132,11 @@ void ExternalLoop::finish_uploads() {
   const auto admit = [this] {
     backend_.defer_joins(false);
     transfers_.serve();
-    if (!transfers_.uploads().empty()) backend_.await_membership_change(poll_s);
+    backend_.await_membership_change(poll_s);
   };
   do {
     if (!try_on_engine(admit)) run_until_script();
-  } while (std::ranges::any_of(transfers_.uploads(), &ModelUpload::is_almost_done) &&
-           monotonic_seconds() < until_s);
+  } while (transfers_.is_worth_waiting(until_s));
 }
 
 const Summary& ExternalLoop::end(SiteState state) {
@@ -214,7 +213,7 @@ void ExternalLoop::run_synchronizer() {
   if (!has_engine_) {
     has_engine_ = true;
     connect(backend_.open_engine());
-    transfers_.end_download();
+    transfers_.end_download(settings_);
     synchronizer_ = run_->make_synchronizer(*engine_, nullptr);
     start_divergence_check();
   }

@@ -36,6 +36,7 @@ void GuardedStorage::return_gradient(Buffer gradient) {
 void GuardedStorage::run_pass(tacit_pass& pass) {
   storage_.run_pass(pass);
   shared_->log.record(pass);
+  context_.transfers.after_pass();
 }
 
 std::uint64_t GuardedStorage::checksum_of(const Node& node, Chunk range) {

@@ -28,7 +28,7 @@ class GuardedStorage final : public ModelStorage {
     const Method& method;
     const Backend& backend;
     const ScriptProgress& progress;
-    const SiteTransfers& transfers;
+    SiteTransfers& transfers;
     StepEvents& events;
     std::vector<std::string>& warnings;
   };

@@ -285,7 +285,7 @@ void ModelDownload::run(const Connect& connect, const std::function<void(const P
 }
 
 void ModelDownload::apply_rounds() {
-  while (receive(0)) {
+  while (connection_ && receive(0)) {
   }
 }
 

@@ -106,6 +106,22 @@ void RecordExchange::decide(long step, long delay) {
   const double steps = std::min(record_duration_s * std::ranges::max(steps_per_s_), max_record_steps);
   next_.steps = static_cast<int>(std::max({1L, delay, std::lround(std::ceil(steps))}));
   if (next_.changes_members() || engine_.size() == 1) next_.steps = 1;
+  reproduce_decision();
+}
+
+// The rest of a record does not depend on timing.
+void RecordExchange::reproduce_decision() {
+  enum Field : std::size_t { steps, admits_sites, splits, first_part };
+  std::vector<int>& parts = next_.partition.parts;
+  std::vector<double> fields = {static_cast<double>(next_.steps), next_.admits_sites ? 1.0 : 0.0,
+                                next_.partition.splits ? 1.0 : 0.0};
+  fields.insert(fields.end(), parts.begin(), parts.end());
+  engine_.reproduce("record", fields);
+  next_.steps = static_cast<int>(fields[steps]);
+  next_.admits_sites = fields[admits_sites] != 0;
+  next_.partition.splits = fields[splits] != 0;
+  for (std::size_t rank = 0; rank < parts.size(); ++rank)
+    parts[rank] = static_cast<int>(fields[first_part + rank]);
 }
 
 void RecordExchange::send(long step) {

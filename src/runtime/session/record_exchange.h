@@ -49,6 +49,7 @@ class RecordExchange {
   [[nodiscard]] StepReport own_report() const;
   void measure_pace(long step);
   void decide(long step, long delay);
+  void reproduce_decision();
   void send(long step);
   void receive();
 

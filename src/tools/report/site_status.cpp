@@ -88,10 +88,9 @@ std::string summarize_job(const ordered_json& status) {
     step = std::fmax(step, number(site, "/report/step"));
     if (state_of(site) == "training") speed += std::fmax(0, number(site, "/report/samples_per_s"));
   }
-  return fmt::format(
-      "Job {}: {} site{}, step {:.0f}, {} samples/s.{}", status.at("job_name").get<std::string>(), members,
-      members == 1 ? "" : "s", step, amount(speed),
-      describe_wait(status));
+  return fmt::format("Job {}: {} site{}, step {:.0f}, {} samples/s.{}",
+                     status.at("job_name").get<std::string>(), members, members == 1 ? "" : "s", step,
+                     amount(speed), describe_wait(status));
 }
 
 Table site_table(const ordered_json& status) {

@@ -2,12 +2,12 @@
 
 import dataclasses
 import itertools
-import json
 import sys
 import time
 import zlib
 
 from ..._errors import Error, PeerLostError, TimeoutError, inform, warn
+from ._decisions import DecisionLog, open_decision_log
 from ._job import Script
 from ._model import SiteModel
 from ._monitor import Abort, Monitor
@@ -35,10 +35,6 @@ class _Spec:
     experiment: str
     interface: str = ""
     rank: int = -1
-
-    def __str__(self) -> str:
-        arguments = ", ".join(f"{key}={json.dumps(value)}" for key, value in vars(self).items())
-        return f"site({arguments})"
 
 
 class Connection:
@@ -80,6 +76,9 @@ class Connection:
         }
         self.session = script.make_session()
         self.is_closed = False
+        self.decisions = DecisionLog()
+        if launch.ranks.rank == 0:
+            self.decisions = open_decision_log(options, lambda: self.session.close())
 
     def connect(self, step: int, patience_s: float = _NEVER_S) -> None:
         """Start a new session, for a script that has completed `step`.
@@ -130,7 +129,8 @@ class Connection:
             known = [site.address for site in status.sites if site.rank != status.rank]
             spec = dataclasses.replace(spec, join=",".join(filter(None, [spec.join, *known])))
         self.session.close()
-        self.session = self._script.make_session(backend=str(spec), resumed_step=step)
+        backend = self.decisions.backend(vars(spec))
+        self.session = self._script.make_session(backend=backend, resumed_step=step)
         self._model.attach(self.session)
         self.session._set({"model_step": self._model.step, "min_sites": self._monitor.min_sites})
         self.session._require(self._required)

@@ -104,7 +104,9 @@ class Monitor:
         timeout_s = self._script.options.timeout_s
         if self.idle_s <= timeout_s:
             return
-        if self.join_error:
+        if self._script.options.replay:
+            message = f"the replay has waited {timeout_s:g} s for a site; start all logged sites"
+        elif self.join_error:
             message = (
                 f"could not join the job within {timeout_s:g} s: {self.join_error}. Check that "
                 "another site is running, and test the connection with `tacit doctor --sites N`"

@@ -19,6 +19,8 @@ _VARIABLES = {
     "per": "TACIT_SITE_PER",
     "backend": "TACIT_BACKEND",
     "batch": "TACIT_BATCH",
+    "decision_log": "TACIT_DECISION_LOG",
+    "replay": "TACIT_REPLAY",
     "min_sites": "TACIT_MIN_SITES",
 }
 _INTEGER_VARIABLES = {"min_sites": "TACIT_MIN_SITES", "part_multiple": "TACIT_PART_MULTIPLE"}
@@ -71,6 +73,10 @@ class Options:
             their place. By default, such copies are detected by value; an empty mapping turns that
             off.
         steps_per_epoch: Steps per epoch, which some schedules need.
+        decision_log: A directory in which the site logs all that timing and failures have decided,
+            without tensors. It requires `name`. Default: TACIT_DECISION_LOG.
+        replay: A directory with the decision logs of all sites, whose run this site repeats. It
+            requires `name`. Default: TACIT_REPLAY.
         output_dir: With a `backend`, the directory for logs, the final model and an HTML report.
         log_every: With a `backend`, the steps between log records. Each record costs an average of
             the model.
@@ -95,6 +101,8 @@ class Options:
     max_norm: float = 0
     master_weights: Mapping[torch.Tensor, torch.Tensor] | None = None
     steps_per_epoch: int | None = None
+    decision_log: str | os.PathLike[str] = ""
+    replay: str | os.PathLike[str] = ""
     output_dir: str | os.PathLike[str] | None = None
     log_every: int | None = None
 
@@ -118,6 +126,10 @@ class Options:
             )
         if self.max_norm < 0:
             raise ConfigError(f"max_norm must not be negative, got {self.max_norm}")
+        if (self.decision_log or self.replay) and not self.name:
+            raise ConfigError("a decision log needs independent sites with names; set TACIT_SITE")
+        if self.replay:
+            reject_options(self, ["decision_log"], "a replay makes no decisions")
         if self.backend:
             check_backend_options(self)
 

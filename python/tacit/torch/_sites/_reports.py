@@ -2,7 +2,7 @@
 
 import json
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ..._errors import warn
@@ -50,11 +50,11 @@ class Reports:
         self.own.has_order = True
         self.own.wanted_epoch = None
 
-    def find_order(self, status: Status) -> Order | None:
+    def find_order(self, status: Status) -> Mapping[str, Any] | None:
         """Return another site's answer to this one's request."""
         for site in status.others:
             if site.report.order and site.report.order[0] == self.own.wanted_epoch:
-                return Order.from_json(site.report.order[1])
+                return site.report.order[1]
         return None
 
     def awaits_order(self, status: Status) -> bool:

@@ -21,7 +21,7 @@ from ._preemption import EXIT_CODE
 from ._random import Order
 from ._reports import Reports
 from ._stats import Statistics, summarize
-from ._status import State, Status
+from ._status import Reference, Schedule, State, Status
 
 _POLL_S = 0.02  # while the script waits for another site's report
 _FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
@@ -50,6 +50,7 @@ class SiteJob(Job):
         self._reports = reports
         self._monitor = Monitor(script, reports, leaving_deadline_s)
         self._connection = Connection(script, model, self._monitor)
+        self._reproduce = self._connection.decisions.reproduce
         self._statistics = Statistics(reports.own)
         self._lock = threading.Lock()  # held while the session is in use; see `close`
         self._batch_size = script.batch_size * world.size
@@ -76,16 +77,19 @@ class SiteJob(Job):
     def progress(self) -> Progress:
         record = self._record
         status = self._monitor.status
+        job_name, name, reference = self._reproduce(
+            "status", lambda: (status.job_name, status.own.name, self._reports.reference(status))
+        )
         return Progress(
             samples=self._step * self._batch_size,
             batch_size=self._batch_size,
-            job_name=status.job_name or self._connection.job_name,
-            name=status.own.name,
+            job_name=job_name or self._connection.job_name,
+            name=name,
             sites=self._names,
             portion=self._portion(),
             turn=Turn(record.index, max(1, record.training_sites)),
             skipped_steps=self._skipped_steps,
-            reference=self._reports.reference(status),
+            reference=reference and Reference(reference[0], Schedule(*reference[1])),
             ended_by=self._names[record.ended_by] if record.ended_by >= 0 else "",
             is_finished=self._reports.own.state == State.FINISHED,
         )
@@ -132,7 +136,7 @@ class SiteJob(Job):
     def end_step(self) -> None:
         self._step += 1
         with self._using_session():
-            if self._monitor.is_preempted:
+            if self._is_preempted():
                 self._leave()
             self._follow_job()
             self._monitor.refresh(self.session)
@@ -140,14 +144,15 @@ class SiteJob(Job):
     def fetch_order(self, own: Order) -> Order | None:
         self._reports.own.wanted_epoch = own.epoch
         self._wait_while(self._reports.awaits_order)
-        return self._reports.find_order(self._monitor.status)
+        order = self._reproduce("order", lambda: self._reports.find_order(self._monitor.status))
+        return Order.from_json(order) if order else None
 
     def agree(self, name: str, value: Any) -> Any:
         if self._reports.own.state == State.FINISHED or self._connection.is_closed:
             return value
         self._reports.propose(name, value)
         self._wait_while(self._reports.awaits_proposals)
-        return self._reports.agreed_value(self._monitor.status)
+        return self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
 
     def stats(self) -> dict[str, float]:
         if self._names and self.session.active and not self._lock.locked():
@@ -291,17 +296,20 @@ class SiteJob(Job):
         """Wait for the other sites' reports. The model may hold any weights meanwhile."""
         with self._using_session():
             self._monitor.refresh(self.session, force=True)
-            while is_pending(self._monitor.status):
+            while self._reproduce("wait", lambda: is_pending(self._monitor.status)):
                 try:
                     has_changed = bool(self.session._call(library.tacit_wait, _POLL_S))
                 except _DROPPED:
                     has_changed = True
-                if has_changed or self._monitor.is_preempted:
+                if has_changed or self._is_preempted():
                     with self._model.own_weights():
-                        if self._monitor.is_preempted:
+                        if self._is_preempted():
                             self._leave()
                         self._attempt(lambda: self.session._call(library.tacit_poll))
                         self._advance_job()  # or the others could not reach this call
+
+    def _is_preempted(self) -> bool:
+        return bool(self._reproduce("sigterm", lambda: self._monitor.is_preempted))
 
     def _leave(self) -> NoReturn:
         self._reports.own.state = State.LEAVING

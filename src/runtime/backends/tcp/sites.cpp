@@ -708,6 +708,8 @@ JobSettings parse_site_settings(Args& args) {
       args.number("heartbeat_timeout_s", 10, "Seconds after which a silent site is dropped", greater_than(0));
   settings.streams =
       static_cast<int>(args.integer("streams", 1, "Number of connections to each site", between(1, 64)));
+  site.decision_log =
+      args.text("decision_log", "", "File for the decisions from which this session can be replayed");
   args.reject_unused();
   if (site.name.empty())
     site.name =

@@ -4,10 +4,12 @@
 #include <map>
 
 #include "backends/process_engine.h"
+#include "backends/replay_backend.h"
 #include "backends/tcp/control_plane.h"
 #include "backends/tcp/sites.h"
 #include "backends/tcp/tcp_transport.h"
 #include "base/error.h"
+#include "base/key.h"
 #include "base/system.h"
 
 namespace tacit::tcp {
@@ -17,6 +19,11 @@ constexpr double report_timeout_s = 2, dial_timeout_s = 10;
 
 std::string empty_result(const std::vector<std::string>& /*parts*/) {
   return "";
+}
+
+DecisionLog open_decision_log(const JobSettings& settings) {
+  if (!settings.site || settings.site->decision_log.empty()) return {};
+  return {settings.site->decision_log, DecisionLog::Mode::write};
 }
 
 // Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
@@ -43,6 +50,7 @@ class TcpBackend final : public ProcessBackend,
   }
   void await_membership_change(double seconds) override {
     members_.wait([] { return false; }, seconds);
+    decisions().end_wait();
   }
   std::string exchange_status(const std::string& report) override {
     return rendezvous_->exchange_status(report);
@@ -101,6 +109,7 @@ class TcpBackend final : public ProcessBackend,
     members_.note_waiting();
     poll();
   }
+  void log_generation();
   void check_links();
   void leave_if_stalled();
   void depart(const std::string& reason);
@@ -138,7 +147,8 @@ class TcpBackend final : public ProcessBackend,
 };
 
 TcpBackend::TcpBackend(const JobSettings& settings)
-    : settings_(settings),
+    : ProcessBackend(open_decision_log(settings)),
+      settings_(settings),
       secret_(secret_or_local(settings.environment)),
       members_(
           settings.identity.rank, settings.identity.size, [this] { poll_while_waiting(); },
@@ -314,14 +324,22 @@ void TcpBackend::leave_if_stalled() {
 }
 
 void TcpBackend::defer_joins(bool defers) {
-  if (defers == (members_.admission() != Membership::Admission::immediate)) return;
-  loop_.run([&] { control_plane_.defer_joins(defers); });
+  if (defers != (members_.admission() != Membership::Admission::immediate))
+    loop_.run([&] { control_plane_.defer_joins(defers); });
   await_membership_change(0);
+}
+
+// Two parts of a job may have generations with the same number, but not with the same coordinator.
+void TcpBackend::log_generation() {
+  if (decisions().mode() == DecisionLog::Mode::off) return;
+  const Member& coordinator = members_.member(active_ranks_[static_cast<std::size_t>(coordinator_rank_)]);
+  log_members(*this, static_cast<std::uint32_t>(Key(coordinator.incarnation).at(generation_).bits()));
 }
 
 // Creates the transport for a new epoch and waits for all ranks to do the same.
 Engine& TcpBackend::open_engine() {
   if (!rendezvous_done_) rendezvous({});
+  if (epoch_ == 0) log_generation();
   active_s_ = monotonic_seconds();
   loop_.run([&] {
     hello_.epoch = ++epoch_;
@@ -333,11 +351,12 @@ Engine& TcpBackend::open_engine() {
   });
   members_.on_change([this] { transport_->wake(); });
   control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
+  decisions().write("open", "");
   // A stalled site leaves before the others suspect their connections to it.
   const double timeout_s = settings_.timeout_s + (connects_sites() ? 2 * settings_.heartbeat_timeout_s : 0);
   return engine_.emplace(*transport_,
                          RankContext{current_rank(), nodes(), timeout_s, std::chrono::steady_clock::now(),
-                                     is_elastic(), [this] { poll_while_waiting(); }});
+                                     is_elastic(), [this] { poll_while_waiting(); }, &decisions()});
 }
 
 // The engine lives until all ranks have finished, because its buffers may still be in transit.
@@ -356,6 +375,7 @@ void TcpBackend::close_engine() {
   } else {
     control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
   }
+  decisions().write("close", "");
   engine_.reset();
   destroy_transport();
 }
@@ -368,6 +388,7 @@ void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::
     if (connects_sites()) depart(error.what());
   }
   destroy_transport();
+  decisions().write("failure", "");
 }
 
 void TcpBackend::depart(const std::string& reason) {
@@ -403,6 +424,7 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
   control_plane_.control()->begin_generation(next.number);
   loop_.run([this] { advertise(); });  // the rank that was listening may have failed and be restarting
   destroy_transport();
+  log_generation();
   return next.reason;
 }
 

@@ -19,6 +19,7 @@ struct SiteSettings {
   std::string name, job_name, experiment, join, advertise;
   bool may_start = true;
   int port = 0;
+  std::string decision_log = {};
 };
 
 struct JobSettings {

@@ -24,6 +24,7 @@ constexpr double max_step_growth = 1.02;  // per round, so that a series of slow
 constexpr double synchronous_margin = 1.05;
 constexpr double typical_codec_s = 1.3e-9;  // per element, on a CPU core; a probe does not measure it
 constexpr double callback_overhead = 10;    // of a site's passes, which its script runs
+constexpr double site_header_bytes = 260;   // per message: frames, the update's norm, TLS and TCP
 constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights for the rest
 
 using Replay = std::map<long, RoundPlan>;  // by first step
@@ -40,6 +41,7 @@ class AutoState final : public ScheduleState {
         may_average_gradients_(!has_sites_) {
     limits_.nodes = nodes_;
     limits_.may_block = !has_sites_;
+    if (has_sites_) limits_.fixed_bytes += site_header_bytes;
   }
 
   SyncAction at(long step) override {
@@ -87,7 +89,7 @@ class AutoState final : public ScheduleState {
     const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
     link_.latency_s = std::min(link_.latency_s, transfer_s);
     // A transfer that is lost in the latency shows only that the link is at least that fast.
-    const double bytes = (nodes_ - 1) * (times.bytes + RoundPlanner::scalar_bytes);
+    const double bytes = (nodes_ - 1) * (times.bytes + limits_.fixed_bytes);
     const double resolution = std::min(transfer_s / 20 / bytes, estimate_.s_per_byte());
     double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
     if (transfer_s < link_.latency_s + times.jitter_s)

@@ -63,7 +63,7 @@ double RoundPlanner::elements_per_peer(const MessagePlan& message) const {
 }
 
 double RoundPlanner::sent_bytes(const MessagePlan& message) const {
-  return (limits_.nodes - 1) * (scalar_bytes + message.bits / 8 * elements_per_peer(message));
+  return (limits_.nodes - 1) * (limits_.fixed_bytes + message.bits / 8 * elements_per_peer(message));
 }
 
 double RoundPlanner::codec_cost(const MessagePlan& message) const {
@@ -110,7 +110,7 @@ double RoundPlanner::fitting_bits(const RoundPlan& plan) const {
   const double carried =
       plan.message.overlaps ? (utilization * period_s - link_.latency_s) / link_.s_per_byte : infinity;
   const double bytes = std::min(carried, period_s * limits_.max_bytes_per_s);
-  return 8 * (bytes / (limits_.nodes - 1) - scalar_bytes) / elements_per_peer(plan.message);
+  return 8 * (bytes / (limits_.nodes - 1) - limits_.fixed_bytes) / elements_per_peer(plan.message);
 }
 
 // Minimizes (1 + slope * bits) * StepModel::ratio(bits), whose derivative leads to a quadratic equation.

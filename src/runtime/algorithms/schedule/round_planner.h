@@ -37,15 +37,14 @@ struct PlanLimits {
   double max_bytes_per_s;  // sent by each node
   long max_period;
   int nodes = 1;
-  bool may_block = true;  // sites do not, because each would wait for the slowest in every step
+  bool may_block = true;     // sites do not, because each would wait for the slowest in every step
+  double fixed_bytes = 140;  // of every message, for its scalars
 };
 
 // Predicts the slowdown of a plan: its time to a loss, relative to synchronous training on an infinitely fast
 // link.
 class RoundPlanner {
  public:
-  static constexpr double scalar_bytes = 140;  // piggybacked on every message
-
   RoundPlanner(const PlanLimits& limits, const LinkStats& link) : limits_(limits), link_(link) {}
 
   // Returns the best plan that sends sparse updates.

@@ -381,8 +381,10 @@ def test_a_terminated_first_site_delivers_its_steps_and_leaves(cluster, ranks):
     assert "may be lost" not in first.output and "site a has left" in second.output
 
 
-def push_until_terminated(directory, index, terminated, count, preset, keys, save_s=0, **options):
-    """Increase one row of the weights by 1 in each step.
+def push_until_terminated(
+    directory, index, terminated, count, preset, keys, save_s=0, only_step=None, **options
+):
+    """Increase one row of the weights by 1 in each step, or in `only_step`.
 
     The first sites receive SIGTERM in the 40th step that all sites take together.
     """
@@ -402,7 +404,7 @@ def push_until_terminated(directory, index, terminated, count, preset, keys, sav
                 signal.raise_signal(signal.SIGTERM)
             time.sleep(0.02)
             model[0].grad = torch.zeros_like(model[0])
-            model[0].grad[index] = -1
+            model[0].grad[index] = -1 if only_step in (None, steps) else 0
             optimizer.step()
         site.end()
     except SystemExit:
@@ -472,8 +474,11 @@ def test_a_last_round_that_takes_too_long_costs_the_other_site_no_steps(cluster)
     ids=str,
 )
 def test_a_terminated_site_stays_until_its_steps_are_averaged(cluster, preset, keys):
+    cluster.options["only_step"] = 40
     _, second = terminate(cluster, preset, **keys)
-    assert second["changes"][0] == pytest.approx(40 / 2) and "may be lost" not in cluster.describe()
+    # These are the sites' weights in the average, which follow their samples.
+    assert min(second["changes"]) > 0 and sum(second["changes"]) == pytest.approx(1)
+    assert "may be lost" not in cluster.describe()
 
 
 def save_after_error(directory, sharded, **options):

@@ -102,8 +102,10 @@ void RecordExchange::decide(long step, long delay) {
       reports_, [&](const StepReport& report) { return report.batch.ranks != next_.batch.ranks; });
   std::ranges::transform(reports_, next_.states.begin(), &StepReport::state);
   next_.admits_sites = backend_.has_deferred_joins();
+  // A few quick steps, such as empty ones, must not postpone the next join or departure for long.
+  const double max_steps = std::min(2.0 * current_.steps, max_record_steps);
   // One of the last two records may have included an evaluation, or a long round.
-  const double steps = std::min(record_duration_s * std::ranges::max(steps_per_s_), max_record_steps);
+  const double steps = std::min(record_duration_s * std::ranges::max(steps_per_s_), max_steps);
   next_.steps = static_cast<int>(std::max({1L, delay, std::lround(std::ceil(steps))}));
   if (next_.changes_members() || engine_.size() == 1) next_.steps = 1;
   reproduce_decision();

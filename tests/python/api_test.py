@@ -246,7 +246,7 @@ for _ in range(40):  # without an update
     )
 
 
-def test_importing_and_training_leave_pytorch_unpatched():
+def test_an_open_site_patches_nothing_in_pytorch_but_the_grad_scaler():
     stderr = run_script("""
 import inspect, sys, torch, torch.distributed as dist
 
@@ -264,6 +264,9 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 before = snapshot()
 import tacit.torch
+tacit.torch.Site(model, optimizer, batch_size=1, backend="torch").end()
+after = snapshot()
+assert all(after.get(key) is value for key, value in before.items())
 site = tacit.torch.Site(model, optimizer, batch_size=1, backend="torch")
 model(torch.ones(2)).sum().backward()
 optimizer.step()
@@ -271,7 +274,7 @@ after = snapshot()
 changed = [key[1] for key, value in before.items() if after.get(key) is not value]
 added = [key[1] for key, value in after.items()
          if inspect.isfunction(value) and value.__module__.startswith("tacit")]
-assert not changed and not added, (changed, added)
+assert changed == added == ["_maybe_opt_step"], (changed, added)
 dist.destroy_process_group()
 """)
     assert "without having called end()" in stderr

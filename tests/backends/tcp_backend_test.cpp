@@ -210,7 +210,7 @@ class LargeSender final : public NodeProgram {
   LargeSender(Engine& engine, Flags& flags)
       : engine_(engine), flags_(flags), payload_(std::size_t{8} << 20) {}
   ~LargeSender() override {
-    if (engine_.rank() != 0) return;
+    if (rank_ != 0) return;
     flags_.destroyed = true;
     for (int k = 0; k < 50 && !flags_.received; ++k)
       std::this_thread::sleep_for(std::chrono::milliseconds(10));
@@ -229,6 +229,7 @@ class LargeSender final : public NodeProgram {
 
  private:
   Engine& engine_;
+  const int rank_ = engine_.rank();  // the engine is destroyed first
   Flags& flags_;
   std::vector<std::byte> payload_;
 };

@@ -115,7 +115,9 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
       const double bytes = state->message_plan().bits / 8 * link.elements,
                    transfer_s = bytes * link.s_per_byte;
       AverageStats stats{round, 0, 0, 0};
-      stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4 + overhead_s, true, 0.004};
+      const schedule::RoundPlanner planner({1, INFINITY, 1000, 2}, link);
+      const double cpu_codec_s = 1.3e-9 * link.elements * planner.codec_cost(state->message_plan());
+      stats.times = {bytes, transfer_s, transfer_s, link.step_s, cpu_codec_s + overhead_s, true, 0.004};
       state->on_average(stats);
     }
     return std::pair(state->period(), state->message_plan().bits);

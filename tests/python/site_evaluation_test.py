@@ -153,3 +153,38 @@ def test_a_site_is_dropped_while_it_waits_in_agree(cluster):
     await_steps(first, 1)
     second.send_signal(signal.SIGCONT)
     finish(cluster, first, second)
+
+
+def train_whole_batches(directory, last_step, pause_s=0, **options):
+    """Call `agree` before the first step, and pause after step 10. Return the final step."""
+    directory = pathlib.Path(directory)
+    (directory / "0.pid").write_text(str(os.getpid()))
+    model = torch.nn.Linear(1, 64)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    with tacit.torch.Site(model, optimizer, batch_size=BATCH_SIZE, **options) as site:
+        site.agree(directory.name)
+        while site.step < last_step and not directory.with_name("stop").exists():
+            optimizer.zero_grad()
+            model(torch.randn(BATCH_SIZE, 1)).square().mean().backward()
+            time.sleep(pause_s if site.step == 10 else 0.02)
+            optimizer.step()
+            print(f"trained with {len(site.sites)} sites", flush=True)
+    return site.step
+
+
+def test_a_finished_site_waits_for_one_that_evaluates(cluster):
+    program = "site_evaluation_test.train_whole_batches"
+    cluster.options |= {"min_sites": 2, "stall_timeout_s": 2}
+    first = cluster.add("a", program=program, last_step=20, pause_s=4)
+    second = cluster.add("b", program=program, last_step=5)
+    assert cluster.results([first, second], 60) == [20, 20]
+
+
+def test_a_joining_site_may_call_agree_before_its_first_step(cluster):
+    program = "site_evaluation_test.train_whole_batches"
+    first = cluster.add("a", program=program, last_step=10**6)
+    await_steps(first, 1)
+    second = cluster.add("b", program=program, last_step=10**6)
+    await_steps(second, 2)
+    (cluster.directory / "stop").touch()
+    assert len(set(cluster.results([first, second], 60))) == 1

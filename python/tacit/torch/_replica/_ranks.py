@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import pickle
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, cast
@@ -119,10 +120,10 @@ class Leader:
                 return cast(_Result, self._follow(target))
         try:
             result = function()
-        except (Error, SystemExit, KeyboardInterrupt) as error:
+        except BaseException as error:
             if self._is_in_step:
                 with contextlib.suppress(RuntimeError):  # another rank may have exited
-                    self._send(_Return(error=error))
+                    self._send(_Return(error=_portable(error)))
             raise
         self._send(_Return(result))
         return result
@@ -155,3 +156,11 @@ class Leader:
                 if message.error is not None:
                     raise message.error
                 return message.result
+
+
+def _portable(error: BaseException) -> BaseException:
+    """Return an exception that another rank can unpickle. A signal handler may raise any."""
+    try:
+        return cast(BaseException, pickle.loads(pickle.dumps(error)))
+    except Exception:
+        return Error(f"rank 0 of this site has failed: {error!r}")

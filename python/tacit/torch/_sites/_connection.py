@@ -63,13 +63,18 @@ class Connection:
             advertise=options.advertise,
             streams=options.streams,
             heartbeat_timeout_s=options.heartbeat_timeout_s,
-            # The scripts of one launch also wait for each other in their own collectives.
-            timeout_s=_NEVER_S if launch.is_divided else options.stall_timeout_s,
+            timeout_s=options.stall_timeout_s,
             may_start=self.resumes,
             experiment=f"{zlib.crc32(repr(sys.argv).encode())}.{next(_ordinals)}",
         )
         if launch.is_divided:
-            self._spec = dataclasses.replace(self._spec, **launch.connect(self._spec.port))
+            # The scripts also wait for each other in their own collectives, so none can be dropped.
+            self._spec = dataclasses.replace(
+                self._spec,
+                timeout_s=_NEVER_S,
+                heartbeat_timeout_s=options.timeout_s,
+                **launch.connect(self._spec.port),
+            )
         self._required = {
             "the checksum of the frozen parameters": script.replica.frozen_checksum(),
             "the sites per launch": launch.count,

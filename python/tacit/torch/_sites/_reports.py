@@ -74,12 +74,17 @@ class Reports:
         proposal = Proposal(own.step, name, max(earlier, default=0) + 1, json.dumps(value))
         own.proposals = [*own.proposals, proposal][-_KEPT_PROPOSALS:]
 
-    def awaits_proposals(self, status: Status) -> bool:
-        """Return whether another site may still make this one's latest call."""
+    def awaits_proposals(self, status: Status, is_awaited: bool) -> bool:
+        """Return whether another site may still make this one's latest call.
+
+        While this site's batch `is_awaited`, sites that train cannot return from their step.
+        """
         own = self.own.proposals[-1]
 
         def may_follow(report: Report) -> bool:
             if report.step > own.step or report.state in (State.LEAVING, State.FINISHED):
+                return False
+            if is_awaited and report.steps:
                 return False
             calls = [call for call in report.proposals if call.step == own.step]
             return not any(map(own.matches, calls)) and all(map(self._has_made, calls[-1:]))

@@ -151,7 +151,7 @@ class SiteJob(Job):
         if self._reports.own.state == State.FINISHED or self._connection.is_closed:
             return value
         self._reports.propose(name, value)
-        self._wait_while(self._reports.awaits_proposals)
+        self._wait_while(lambda status: self._reports.awaits_proposals(status, self._batch is None))
         return self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
 
     def stats(self) -> dict[str, float]:
@@ -358,7 +358,11 @@ def _check_options(script: Script) -> None:
             "see also `tacit status`"
         )
     if script.launch.is_divided:
-        reject_options(options, ["stall_timeout_s"], "the sites of one launch wait for `timeout_s`")
+        reject_options(
+            options,
+            ["stall_timeout_s", "heartbeat_timeout_s"],
+            "the sites of one launch wait for `timeout_s`",
+        )
 
 
 def _check_batch(own: _native.Batch, job: _native.Batch, coordinator: str) -> None:

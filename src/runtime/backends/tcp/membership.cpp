@@ -105,7 +105,10 @@ bool Membership::is_another_waiting() const {
     const bool has_stayed =
         std::ranges::count(newest_.members, rank) > 0 &&
         !(change_pending_ && std::ranges::count(newest_.joined, rank, &RankInfo::rank) > 0);
-    return rank != rank_ && has_stayed && entry(rank).status.activity == ProcessActivity::waiting;
+    const Status& status = entry(rank).status;
+    // Sites that have finished would end the job without the remaining steps of this one.
+    return rank != rank_ && has_stayed && status.activity == ProcessActivity::waiting &&
+           !status.position.ended;
   });
 }
 

@@ -65,6 +65,7 @@ class SiteJob(Job):
         self._step = samples // self._batch_size
         self._entry_step = 0  # at which the site has last received the job's model
         self._skipped_steps = 0
+        self._step_s = 0.0
         reports.own.planned_steps = script.steps or 0
         reports.own.buffers = script.replica.buffer_checksum()
         if all(world.gather(state.get("is_final"))) and self._step >= (script.steps or math.inf):
@@ -118,16 +119,17 @@ class SiteJob(Job):
         self._reports.own.step = self._step + 1
         own_samples = self._script.batch_size * self._script.launch.ranks.size
         self._statistics.count_step(step_s, own_samples, self._portion(), len(self._names))
-        with self._using_session():
-            if self._batch is None:
-                self._batch = Batch()
+        if self._batch is None:
+            self._batch = Batch()
+            with self._using_session():
                 self._attempt(self._send_batch)
-            self.session._call(library.tacit_set_step_time, step_s)
+        self._step_s = step_s
 
     def run(self, action: Callable[[], Result]) -> Result | None:
         with self._using_session():
             while self._step >= self._record.step:
                 session = self.session
+                session._set_step_time(self._step_s)
                 result = self._attempt(action)
                 if self.session is session:  # otherwise the job may have waited for this site
                     return result

@@ -107,7 +107,7 @@ TEST(Auto, FillsASlowLinkWithoutWaitingForIt) {
 
 TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   const auto plan_for = [](double overhead_s) {
-    const LinkStats link{.elements = 1e6, .s_per_byte = 1e-6, .step_s = 0.1, .overlaps = true};
+    const LinkStats link{.elements = 1e6, .s_per_byte = 2e-6, .step_s = 0.1, .overlaps = true};
     const auto schedule = schedules().make("auto");
     const auto state = schedule->start({.nodes = 2, .has_sites = true});
     state->on_probe(link);

@@ -87,18 +87,14 @@ def test_auto_weights_each_sample_equally(tmp_path):
 
 
 @pytest.mark.parametrize("method", ["auto", "local", "gossip-pga"])
-def test_sites_learn_through_failures_which_can_be_replayed(tmp_path, method):
-    records, model = simulate(
-        tmp_path / "a", method, "sites=[1, 1, 0.4], failure_prob=0.02, rejoin_prob=0.2, min_ranks=1"
-    )
+def test_sites_learn_through_failures_reproducibly(tmp_path, method):
+    backend = "sites=[1, 1, 0.4], failure_prob=0.01, rejoin_prob=0.2, min_ranks=1"
+    records, model = simulate(tmp_path / "a", method, backend)
     assert sum("members" in record for record in records) > 3
     assert last(records, "val/loss") < 1.5 * last(
         simulate(tmp_path / "b", method, "sites=[1, 1, 0.4]")[0], "val/loss"
     )
-    assert (
-        simulate(tmp_path / "c", method, f'sites=[1, 1, 0.4], replay="{tmp_path}/a/run.jsonl"')[1]
-        == model
-    )
+    assert simulate(tmp_path / "c", method, backend)[1] == model
 
 
 @pytest.mark.parametrize(("gbit_per_s", "recommends"), [(100, True), (0.001, False)])

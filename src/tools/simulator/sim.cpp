@@ -438,6 +438,8 @@ SimSettings parse_sim_settings(Args& args) {
                                 greater_than(0));
   if (!sim.speeds.empty() && (sim.compute.measured || sim.compute.step_s == 0))
     fail("sim: sites require a positive step_ms, and measured=false");
+  if (!sim.speeds.empty() && !replay_file.empty())
+    fail("sim: replay is not for sites; repeat a simulated run with its settings and seed instead");
   sim.threads = std::min(sim.threads, sim.nodes);
   return sim;
 }

@@ -516,7 +516,9 @@ def test_the_shared_model_can_be_saved_after_an_error(cluster, method, ranks):
     for error, before, after in second.result():
         # The script counts the step in which the error occurs.
         assert after["site"].pop("script_samples") >= before["site"].pop("script_samples")
-        assert error == "TimeoutError" and after == before and error_of(after) < 0.1
+        assert error == "TimeoutError" and error_of(after) < 0.1
+        # That step may have applied one more round before it waited in vain.
+        assert after == before or after["site"]["samples"] > before["site"]["samples"]
 
 
 @pytest.mark.full

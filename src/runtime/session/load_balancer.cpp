@@ -47,7 +47,9 @@ StepTimeRange step_times(const Partition& partition, std::span<const double> spe
 bool is_worth_changing(const Partition& from, const Partition& to, std::span<const double> speeds) {
   constexpr double max_imbalance = 1.3;
   constexpr double min_gain = 1.02;
+  constexpr double noise_s = 0.01;  // of scheduling; a change also misdivides the batches already prefetched
   const auto [shortest_s, longest_s] = step_times(from, speeds);
+  if (longest_s < shortest_s + noise_s) return false;
   return longest_s > max_imbalance * shortest_s && longest_s > min_gain * step_times(to, speeds).longest_s;
 }
 

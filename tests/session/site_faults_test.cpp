@@ -1,12 +1,14 @@
-// Runs `auto` on simulated sites that fail, leave and rejoin at random, and recover from their logs of
-// rounds.
+// Runs `auto` on simulated sites that fail, leave and rejoin at random, download the model while the
+// job continues, and recover from their logs of rounds.
 #include <gtest/gtest.h>
 
+#include <list>
 #include <map>
 #include <set>
 
 #include "optimizers/optimizers.h"
 #include "seeds.h"
+#include "session/model_transfer.h"
 #include "session/run_state.h"
 #include "simulator/sim.h"
 #include "site_storage.h"
@@ -14,12 +16,38 @@
 namespace tacit::test::site_faults_test {
 namespace {
 
-constexpr std::size_t elements = 701;
+constexpr std::size_t elements = 1101;  // two chunks of a download
 constexpr long steps = 24;
+constexpr double step_s = 0.1;
 
 struct Checkpoint {
   std::vector<float> model;
   ModelVersion version;
+};
+
+// One end of a connection. Messages that the other end has not read are lost when it closes.
+class Pipe final : public PeerConnection {
+ public:
+  static std::pair<std::unique_ptr<Pipe>, std::unique_ptr<Pipe>> open() {
+    auto ends = std::pair(std::make_unique<Pipe>(), std::make_unique<Pipe>());
+    ends.first->incoming_ = ends.second->outgoing_;
+    ends.second->incoming_ = ends.first->outgoing_;
+    return ends;
+  }
+
+  void send(Bytes message) override { outgoing_->push_back(std::move(message)); }
+  std::optional<Bytes> receive(double /*timeout_s*/) override {
+    const auto queue = incoming_.lock();
+    if (!queue || queue->empty()) return std::nullopt;
+    Bytes message = std::move(queue->front());
+    queue->pop_front();
+    return message;
+  }
+  bool is_open() const override { return !incoming_.expired(); }
+
+ private:
+  std::shared_ptr<std::deque<Bytes>> outgoing_ = std::make_shared<std::deque<Bytes>>();
+  std::weak_ptr<std::deque<Bytes>> incoming_;
 };
 
 // Saves a checkpoint after every pass, so a failed site may have a round that no other site has completed.
@@ -39,38 +67,48 @@ struct Site final : SiteStorage {
     SiteStorage::put(tensors, first, from);
   }
   SharedState* shared_state() override { return &state; }
-  std::optional<double> joining_bytes_per_s() const override { return upload_rate; }
+  std::optional<double> joining_bytes_per_s() const override {
+    return uploads.empty() ? std::nullopt : uploads.back().bytes_per_s();
+  }
+  void serve() {
+    uploads.remove_if([](ModelUpload& upload) { return !upload.advance(); });
+  }
 
   LookaheadState state;
   RoundLog& log = state.log;
   std::vector<Checkpoint> saved;
   long long start_step = log.version().step;  // before any download
-  std::optional<double> upload_rate;
+  std::list<ModelUpload> uploads;
+  std::optional<ModelDownload> download;  // from its restart until it is admitted
+  int source = -1;
   bool may_need_model = false;
   bool leaves = false;  // in this generation
   static inline long replayed_rounds = 0;
   static inline long admitting_steps = 0;
   static inline long departures = 0;
+  static inline long downloads = 0;
+  static inline long lost_sources = 0;
 };
 
 // Most jobs are small, because those have more special cases, such as a site that is left alone.
-std::unique_ptr<Backend> make_random_backend(Key key) {
+std::unique_ptr<Backend> make_random_backend(Key key, std::function<bool(int)> prepare_join) {
   SimSettings sim;
   sim.nodes = 2 + static_cast<int>(key.below(key.uniform(1) < 0.1 ? 31 : 5));
   sim.speeds = {1};
-  sim.compute.step_s = 0.1;
+  sim.compute.step_s = step_s;
   sim.network.inter_host.latency_s = 0.02 * key.uniform(2);
   sim.network.inter_host.s_per_byte = std::array{1e-4, 1e-5, 1e-8}[key.below(3, 3)];
   sim.churn.failure_prob = (0.05 + 0.25 * key.uniform(4)) / sim.nodes;
   sim.churn.resync_failure_prob = 0.3 / sim.nodes;
-  sim.churn.rejoin_prob = 0.15;
+  sim.churn.prepare_join = std::move(prepare_join);
   sim.churn.key = key;
   return make_sim_backend(sim);
 }
 
 class Job {
  public:
-  explicit Job(Key key) : key_(key), backend_(make_random_backend(key)) {
+  explicit Job(Key key)
+      : key_(key), backend_(make_random_backend(key, std::bind_front(&Job::prepare_join, this))) {
     method_.connect_sites();
     const Checkpoint start{std::vector<float>(elements), {1, 0}};
     for (const int member : backend_->members())
@@ -117,6 +155,8 @@ class Job {
             break;
           case Synchronizer::Need::batch:
             job_.check(site_, synchronizer_->step());
+            site_.serve();
+            job_.now_s_ = std::max(job_.now_s_, step_s * static_cast<double>(synchronizer_->step()));
             if (synchronizer_->record().admits_sites) ++Site::admitting_steps;
             synchronizer_->submit_batch({.has_loss = false, .out_of_data = site_.leaves && has_stepped_});
             has_stepped_ = true;
@@ -147,20 +187,57 @@ class Job {
     return saved[saved.size() - 1 - next_key().below(std::min<std::size_t>(saved.size(), 3))];
   }
 
-  // A site restarts from its checkpoint, and downloads a recent model unless its own is more advanced. The
-  // source may have failed since.
+  TransferSite end_of(Site& site) {
+    return {&site.state, 0, [this] { return now_s_; }};
+  }
+
   void restart(int member) {
-    const Checkpoint own = recent_checkpoint(member),
-                     download = recent_checkpoint(members_[next_key().below(members_.size())]);
+    const Checkpoint own = recent_checkpoint(member);
     sites_.erase(member);
     Site& site = sites_.try_emplace(member, own, next_key()).first->second;
-    if (own.version.step > download.version.step) return;
-    site.shared = download.model;
-    site.log.adopt(download.version);
+    site.may_need_model = true;
+    site.download.emplace(end_of(site));
+  }
+
+  std::unique_ptr<PeerConnection> connect_to_source(Site& site) {
+    if (site.source >= 0) ++Site::lost_sources;
+    site.source = members_[next_key().below(members_.size())];
+    Site& source = sites_.at(site.source);
+    auto [near, far] = Pipe::open();
+    source.uploads.emplace_back(end_of(source), std::move(far));
+    return std::move(near);
+  }
+
+  // A failed site restarts from a checkpoint, and then receives a few messages of its download in each step.
+  bool prepare_join(int member) {
+    if (!sites_.at(member).download && next_key().uniform() < 0.25) restart(member);
+    Site& site = sites_.at(member);
+    try {
+      for (auto messages = next_key().below(10); site.download && messages > 0; --messages) {
+        if (!site.download->advance([&] { return connect_to_source(site); }, 0)) return true;
+        sites_.at(site.source).serve();
+      }
+    } catch (const Error& error) {
+      if (!std::string_view(error.what()).starts_with("no site of the job sends")) throw;
+      site.download.reset();
+    }
+    return false;
+  }
+
+  void end_transfers() {
+    for (const int member : members_) {
+      if (std::ranges::count(backend_->members(), member) == 0) sites_.at(member).uploads.clear();
+    }
+    for (const int member : backend_->joined_members()) {
+      Site& site = sites_.at(member);
+      site.download->apply_rounds();
+      site.download.reset();
+      if (site.log.version().step > site.start_step) ++Site::downloads;
+    }
   }
 
   void begin_generation() {
-    for (const int member : backend_->joined_members()) restart(member);
+    end_transfers();
     // Sites that were in step differ by at most a round, which is in the log.
     const bool were_in_step = resynchronized_.size() == members_.size() && backend_->joined_members().empty();
     members_ = backend_->members();
@@ -174,7 +251,6 @@ class Job {
       saved_step_ = std::max(saved_step_, site.saved.back().version.step);
       site.leaves = has_departure && member == leaver;
       site.may_need_model = !were_in_step;
-      site.upload_rate = next_key().uniform() < 0.2 ? std::optional(4000.0) : std::nullopt;
     }
   }
 
@@ -192,6 +268,7 @@ class Job {
   }
 
   Key key_;
+  double now_s_ = 0;
   const std::unique_ptr<Backend> backend_;
   Method method_ = make_method(load_recipe("auto"));
   std::map<int, Site> sites_;  // by member, including those that have failed
@@ -223,6 +300,8 @@ TEST(SiteFaults, KeepOneSharedModelThatContainsEveryCheckpoint) {
   }
   EXPECT_GE(Site::replayed_rounds, (last - first) / 2);
   EXPECT_GE(Site::admitting_steps, (last - first) / 10);
+  EXPECT_GE(Site::downloads, (last - first) / 2);
+  EXPECT_GE(Site::lost_sources, (last - first) / 20);
   EXPECT_GE(Site::departures, (last - first) / 20);
 }
 

@@ -258,24 +258,30 @@ void ModelUpload::give_up(Bytes message) {
 ModelDownload::ModelDownload(TransferSite site)
     : site_(std::move(site)), version_(site_.state->log.version()) {}
 
-void ModelDownload::run(const Connect& connect, const std::function<void(const Progress&)>& poll) {
+bool ModelDownload::advance(const Connect& connect, double timeout_s) {
   constexpr int max_failures = 6;  // in a row
+  if (connection_ && receive(timeout_s)) last_message_s_ = site_.now();
+  if (connection_ && connection_->is_open() && site_.now() < last_message_s_ + max_quiet_s)
+    return state_ != State::done;
+  if (state_ != State::downloading) return false;
+  if (failures_ == max_failures) fail<ErrorKind::peer_lost>("no site of the job sends its model");
+  ++failures_;
+  try {
+    connection_ = connect();
+    request();
+    last_message_s_ = site_.now();
+  } catch (const Error& error) {
+    if (error.kind() != ErrorKind::timeout || model_.empty()) throw;
+  }
+  return true;
+}
+
+void ModelDownload::run(const Connect& connect, const std::function<void(const Progress&)>& poll) {
   constexpr double poll_s = 0.1;
   const double begin_s = site_.now();
-  for (double last_message_s = begin_s; state_ != State::done;) {
+  do {
     poll(progress_);
-    if (connection_ && receive(poll_s)) last_message_s = site_.now();
-    if (connection_ && connection_->is_open() && site_.now() < last_message_s + max_quiet_s) continue;
-    if (state_ != State::downloading) break;
-    if (failures_++ == max_failures) fail<ErrorKind::peer_lost>("no site of the job sends its model");
-    try {
-      connection_ = connect();
-      request();
-      last_message_s = site_.now();
-    } catch (const Error& error) {
-      if (error.kind() != ErrorKind::timeout || model_.empty()) throw;
-    }
-  }
+  } while (advance(connect, poll_s));
   // More rounds have queued up meanwhile. A pause between two of them shows that the queue is empty.
   const double elapsed_s = site_.now() - begin_s,
                s_per_byte = elapsed_s / static_cast<double>(progress_.received_bytes);

@@ -81,9 +81,11 @@ class ModelDownload {
 
   explicit ModelDownload(TransferSite site);
 
-  // Returns once the site has caught up, or if the source refuses: the site's own model is more advanced
-  // or incompatible, or Resync will send the job's. Calls `poll` regularly. Throws Error if it cannot catch
-  // up.
+  // Handles the next message, if that arrives within `timeout_s`. Returns false once the site has the job's
+  // model, or if the source refuses: the site's own model is more advanced or incompatible, or Resync will
+  // send the job's. Throws Error if the site cannot catch up.
+  [[nodiscard]] bool advance(const Connect& connect, double timeout_s);
+  // Advances until the site has caught up. Calls `poll` regularly.
   void run(const Connect& connect, const std::function<void(const Progress&)>& poll);
   // Applies the rounds that have arrived since.
   void apply_rounds();
@@ -107,6 +109,7 @@ class ModelDownload {
   Bytes round_;              // its parts so far
   std::vector<Bytes> held_;  // messages
   double held_s_ = 0;
+  double last_message_s_ = 0;
   Progress progress_;
   std::size_t round_bytes_ = 0;  // of the last one
   int failures_ = 0, corruptions_ = 0;

@@ -97,8 +97,8 @@ void ChurnSimulator::begin_step(int rank) {
   if (rank > 0) return;
   for (int member = 0; member < total_nodes_; ++member) {
     if (contains(members_, member)) continue;
-    if (step_key.at(static_cast<std::uint64_t>(member)).uniform() < churn_.rejoin_prob)
-      joining_.push_back(member);
+    const bool is_drawn = step_key.at(static_cast<std::uint64_t>(member)).uniform() < churn_.rejoin_prob;
+    if (churn_.prepare_join ? churn_.prepare_join(member) : is_drawn) joining_.push_back(member);
   }
 }
 

@@ -27,6 +27,9 @@ struct ChurnConfig {
   int min_ranks = 1;               // quorum needed to continue
   Key key{0};
   std::vector<GenerationRecord> replay;
+  // Optional, in place of `rejoin_prob`. Runs an absent node for one step, such as a site that downloads the
+  // model, and returns whether it asks to join.
+  std::function<bool(int member)> prepare_join = {};
 };
 // Parses the spec arguments that control random membership changes.
 ChurnConfig parse_churn_config(Args& args, int nodes);

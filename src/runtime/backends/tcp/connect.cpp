@@ -366,6 +366,10 @@ class Dialer::Attempt final : public HandshakeSession {
     close_in_children(socket_->native_handle());
     socket_->async_connect(endpoint, [this, socket = socket_](const std::error_code& error) {
       if (!socket->is_open()) return;
+      const bool probes_known_port = local_.purpose == ConnectionKind::probe && target_.may_use_callback &&
+                                     dialer_.reachable_.contains(target_.rank);
+      if (error == asio::error::connection_refused && probes_known_port)
+        return end({nullptr, {}, target_.address, error.message(), /*permanent=*/false, /*has_exited=*/true});
       error ? on_route_failed(error.message()) : connected();
     });
   }

@@ -100,6 +100,7 @@ struct DialResult {
   std::string error;  // for example "10.0.0.1, port 29500: connection refused"
   // Retrying is pointless: the server appears to belong to this job but is incompatible.
   bool permanent = false;
+  bool has_exited = false;  // a probe was refused at an address at which the server has listened
 };
 
 // Connects to the other processes of the job. Must outlive the event loop's pending handlers.

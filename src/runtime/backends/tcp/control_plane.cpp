@@ -34,6 +34,12 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
       loop_, members_, policy_, [this](std::vector<int> absent) { probe_ranks(std::move(absent)); });
   if (failover_reason) coordinator->take_over(*failover_reason, failover_start_s_);
   Coordinator* const active = coordinator.get();
+  // All sites pause while one may reconnect, so find out whether its process still exists.
+  active->on_site_disconnect([this, active](int rank) {
+    dial_(rank, ConnectionKind::probe, [active, rank](const DialResult& result) {
+      if (result.has_exited) active->evict_if_disconnected(rank);
+    });
+  });
   use(std::move(coordinator), members_.rank());
   coordinator_ = active;
   for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {})) coordinator_->accept(std::move(peer));

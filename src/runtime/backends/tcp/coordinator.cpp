@@ -342,12 +342,16 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
   } else if (!peer.left && !peer.evicted && !(members_.is_open() && is_elastic() && !is_recovering())) {
     continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
   } else if (peer.is_active()) {
-    peer.reconnect_timer = loop_.after(policy_.reconnect_timeout_s(), [this, rank, reason] {
-      if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
-        continue_without({rank}, disconnect_message(rank, reason));
-    });
+    peer.reconnect_timer =
+        loop_.after(policy_.reconnect_timeout_s(), [this, rank] { evict_if_disconnected(rank); });
+    if (on_site_disconnect_) on_site_disconnect_(rank);
   }
   finish_if_drained();
+}
+
+void Coordinator::evict_if_disconnected(int rank) {
+  if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
+    continue_without({rank}, disconnect_message(rank, ""));
 }
 
 // A rank's own error is the most informative, so a rank reported by a peer gets a moment to send it. If the

@@ -29,6 +29,12 @@ class Coordinator final : public ControlEndpoint {
   void accept(AuthenticatedPeer peer);
   // Admits the sites whose requests have been deferred. Call on the event loop thread.
   void admit_deferred();
+  // Sets a function that is called when the connection of a site closes, which may then reconnect.
+  void on_site_disconnect(std::function<void(int rank)> callback) {
+    on_site_disconnect_ = std::move(callback);
+  }
+  // Stops waiting for such a site, unless it has reconnected.
+  void evict_if_disconnected(int rank);
   // Starts a new generation without evicting a rank.
   void restart_generation(const std::string& reason) { continue_without({}, reason); }
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger
@@ -89,6 +95,7 @@ class Coordinator final : public ControlEndpoint {
   std::string recovery_reason_;
   double recovery_start_s_ = 0;
   const std::function<void(std::vector<int> absent)> probe_;
+  std::function<void(int rank)> on_site_disconnect_;
   Combiner combine_;
   std::optional<RoundMessage> pending_result_;  // held until it has been sent to all ranks
   Timer report_timer_, recovery_timer_;

@@ -1,7 +1,9 @@
 """Tests that one script runs alone, under one launcher across hosts, and as independent sites."""
 
+import contextlib
 import os
 import re
+import socket
 import sys
 import time
 
@@ -103,6 +105,52 @@ def test_the_hosts_count_the_same_steps_after_an_overflow(method, fused):
         "site_launch_test.overflow_on_one_host", 2, 60, method=method, fused=fused
     )
     assert first == second and first[0] == 20 and torch.tensor(first[1]).isfinite().all()
+
+
+def break_connections(site):
+    """Shut down this process's connections to the other sites, but not those of PyTorch."""
+    peers = site._driver._job._monitor.status.sites
+    ports = {int(peer.address.rpartition(":")[2]) for peer in peers}
+    for name in os.listdir("/proc/self/fd"):
+        with (
+            contextlib.suppress(OSError, IndexError),
+            socket.fromfd(int(name), socket.AF_INET6, socket.SOCK_STREAM) as connection,
+        ):
+            if ports & {connection.getsockname()[1], connection.getpeername()[1]}:
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def lose_connections_during_a_barrier(method):
+    """Return the job's steps, the generations that the failures have added, and the final model."""
+    model = make_model()
+    optimizer = make_optimizer(model, "adam")
+    steps = []
+    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=30) as site:
+        session = site._driver._job.session
+        first_generation = session.generation
+        while not site.finished:
+            optimizer.zero_grad()
+            loss_of(model, site.step).backward()
+            time.sleep(0.02)
+            if (site.step, rank()) in ((10, 1), (21, 0)):
+                time.sleep(0.5)  # the other site reaches the barrier, unless the round blocks
+                break_connections(site)
+                time.sleep(1.5)
+            optimizer.step()
+            steps.append(site.step)
+            generations = session.generation - first_generation
+            dist.barrier()
+    return steps, generations, values_of(model)
+
+
+@pytest.mark.parametrize("method", ["auto", 'schedule = "every(4)"', "a2sgd"])
+def test_a_launch_reconnects_while_one_host_waits_in_a_collective_of_the_script(method):
+    first, second = job.run(
+        "site_launch_test.lose_connections_during_a_barrier", 2, 60, method=method
+    )
+    assert first == second
+    assert first[0] == list(range(1, 31))
+    assert first[1] >= 2
 
 
 def resume_from_the_second_host(samples):

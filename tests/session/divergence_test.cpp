@@ -70,7 +70,7 @@ std::vector<std::string> errors_after_flip(const std::string& method, std::size_
     VectorStorage storage;
     ExternalLoop loop(settings_of(method), backend, storage);
     train(loop, storage, 17);  // the first slice has just been checked
-    if (loop.rank() == 1) flip_bit(loop.node()->identical_anchor().data[element]);
+    if (loop.rank() == 1) flip_bit(loop.run().node()->identical_anchor().data[element]);
     train(loop, storage, rounds);
     if (ends) loop.end();
   });
@@ -126,7 +126,7 @@ TEST(Divergence, OfReplicasThatAverageGradientsIsAWarning) {
 
 struct Site {
   [[nodiscard]] float& shared_bias() const {
-    return passes != nullptr ? passes->shared.back() : loop.node()->identical_anchor().span().back();
+    return passes != nullptr ? passes->shared.back() : loop.run().node()->identical_anchor().span().back();
   }
   void corrupt() const { flip_bit(shared_bias()); }
   void expect_repair(const std::string& groups, char source) const {

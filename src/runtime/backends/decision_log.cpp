@@ -2,21 +2,19 @@
 
 #include <fmt/ranges.h>
 
-#include <charconv>
 #include <sstream>
 
 #include "backends/backend.h"
 #include "base/error.h"
+#include "base/text.h"
 
 namespace tacit {
 
 double DecisionLog::Entry::number(std::size_t index) const {
   const std::string_view word = index < words.size() ? std::string_view(words[index]) : "";
-  double value = 0;
-  const auto [end, error] = std::from_chars(word.data(), word.data() + word.size(), value);
-  if (error != std::errc() || end != word.data() + word.size())
-    fail<ErrorKind::io>("a decision log has an invalid entry: {} {}", topic, fmt::join(words, " "));
-  return value;
+  const std::optional<double> value = parse_number<double>(word);
+  if (!value) fail<ErrorKind::io>("a decision log has an invalid entry: {} {}", topic, fmt::join(words, " "));
+  return *value;
 }
 
 DecisionLog::DecisionLog(std::filesystem::path file, Mode mode) : file_(std::move(file)), mode_(mode) {

@@ -29,6 +29,8 @@ class ProcessBackend : public Backend {
     }
   }
 
+  // Optional: begins open_engine(). Returns whether all members have done so within that time.
+  virtual bool await_members(double /*seconds*/) { return true; }
   // Collective: returns this rank's engine for the current generation.
   virtual Engine& open_engine() = 0;
   // Collective: waits until all ranks have finished, then destroys the engine.

@@ -18,6 +18,8 @@ std::string host_name();
 // Returns `bytes` cryptographically secure random bytes as two hex digits each.
 std::string random_hex(std::size_t bytes);
 
+inline constexpr double forever_s = 1e8;  // as a timeout
+
 // Converts seconds to a duration, clamped to between 0 and about 30 years so that adding it to a time point
 // cannot overflow.
 constexpr std::chrono::nanoseconds to_duration(double seconds) {

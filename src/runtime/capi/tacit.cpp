@@ -21,9 +21,9 @@
 #include "capi/callback_backend.h"
 #include "kernels/send_pass.h"
 #include "kernels/sparse_blocks.h"
-#include "session/external_loop.h"
 #include "session/host.h"
 #include "session/json.h"
+#include "session/script_calls.h"
 
 struct tacit_session {
   std::shared_ptr<tacit::Backend> backend;
@@ -142,6 +142,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
   if (key == "min_sites") return parse_count(key, value, settings.min_sites);
+  if (key == "scripts_communicate") return parse_flag(key, value, settings.scripts_communicate);
   if (key == "steps") return parse_count(key, value, options.steps);
   if (key == "log_every") return parse_count(key, value, options.log_every);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
@@ -346,7 +347,7 @@ int tacit_size(const tacit_session* session) {
 }
 
 int tacit_generation(const tacit_session* session) {
-  return session->loop ? static_cast<int>(session->loop->generation()) : 1;
+  return session->loop ? static_cast<int>(session->loop->run().membership.generation) : 1;
 }
 
 int tacit_method_flags(const tacit_session* session) {
@@ -361,17 +362,19 @@ int tacit_method_flags(const tacit_session* session) {
 }
 
 int tacit_get_gradient_mode(const tacit_session* session) {
-  if (!session->loop || !session->loop->method().reads_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
-  return session->loop->method().exchanges_models() ? TACIT_GRADIENT_MODE_MIXED : TACIT_GRADIENT_MODE_ONLY;
+  if (!session->loop || !session->loop->run().method.reads_gradients()) return TACIT_GRADIENT_MODE_UNUSED;
+  return session->loop->run().method.exchanges_models() ? TACIT_GRADIENT_MODE_MIXED
+                                                        : TACIT_GRADIENT_MODE_ONLY;
 }
 
 int tacit_step_flags(const tacit_session* session) {
   if (!session->loop) return 0;
-  return (session->loop->has_new_gradients() ? TACIT_STEP_NEW_GRADIENTS : 0) |
-         (session->loop->was_restored() ? TACIT_STEP_RESTORED : 0) |
-         (session->loop->all_finite() ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
+  const tacit::StepEvents& events = session->loop->run().events;
+  return (events.has_new_gradients ? TACIT_STEP_NEW_GRADIENTS : 0) |
+         (events.was_restored ? TACIT_STEP_RESTORED : 0) |
+         (events.all_finite ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
          (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
-         (session->loop->was_replaced() ? TACIT_STEP_MODEL_REPLACED : 0) |
+         (events.was_replaced ? TACIT_STEP_MODEL_REPLACED : 0) |
          (session->loop->has_new_shared_model() ? TACIT_STEP_NEW_SHARED_MODEL : 0);
 }
 
@@ -381,7 +384,8 @@ int tacit_stats(tacit_session* session, const char** json) {
     const tacit::Summary& summary = loop.summary();
     auto document = tacit::to_json_value(summary);
     document["warnings"] = summary.info.warnings;
-    if (tacit::Node* node = loop.node(); node != nullptr && loop.method().schedule->adapts_to_link) {
+    if (tacit::Node* node = loop.run().node();
+        node != nullptr && loop.run().method.schedule->adapts_to_link) {
       document["plan"] = {{"period", node->period()},
                           {"bits", node->message_plan().bits},
                           {"step_ratio", node->forecast().steps}};
@@ -440,8 +444,8 @@ int tacit_get_record(tacit_session* session, tacit_record* record) {
 }
 
 const char* tacit_member_name(const tacit_session* session, int rank) {
-  if (!session->loop || rank < 0 || rank >= std::ssize(session->loop->member_names())) return nullptr;
-  return session->loop->member_names()[static_cast<std::size_t>(rank)].c_str();
+  if (!session->loop || rank < 0 || rank >= std::ssize(session->loop->run().member_names)) return nullptr;
+  return session->loop->run().member_names[static_cast<std::size_t>(rank)].c_str();
 }
 
 int tacit_end_job(tacit_session* session) {
@@ -450,7 +454,7 @@ int tacit_end_job(tacit_session* session) {
 
 // NOLINTNEXTLINE(readability-non-const-parameter): it is written through the Buffer
 int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.copy_shared_model({to, count}); });
+  return with_loop(session, [&](ExternalLoop& loop) { tacit::script::copy_shared_model(loop, {to, count}); });
 }
 
 int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
@@ -466,21 +470,21 @@ int tacit_exchange_status(tacit_session* session, const char* report, const char
 }
 
 int tacit_average_model(tacit_session* session) {
-  return with_loop(session, [](ExternalLoop& loop) { loop.average(); });
+  return with_loop(session, [](ExternalLoop& loop) { tacit::script::average(loop); });
 }
 
 int tacit_restore_model(tacit_session* session) {
-  return with_loop(session, [](ExternalLoop& loop) { loop.restore(); });
+  return with_loop(session, [](ExternalLoop& loop) { tacit::script::restore(loop); });
 }
 
 int tacit_save(tacit_session* session, const char* path) {
   return with_loop(
-      session, [&](ExternalLoop& loop) { loop.save(path); }, TACIT_ERROR_IO);
+      session, [&](ExternalLoop& loop) { tacit::script::save(loop, path); }, TACIT_ERROR_IO);
 }
 
 int tacit_load(tacit_session* session, const char* path) {
   return with_loop(
-      session, [&](ExternalLoop& loop) { return loop.load(path) ? 1 : 0; }, TACIT_ERROR_IO);
+      session, [&](ExternalLoop& loop) { return tacit::script::load(loop, path) ? 1 : 0; }, TACIT_ERROR_IO);
 }
 
 int tacit_end(tacit_session* session) {
@@ -500,7 +504,7 @@ int tacit_request_leave(tacit_session* session) {
 }
 
 int tacit_exit_barrier(tacit_session* session, double timeout_s) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.exit_barrier(timeout_s); });
+  return with_loop(session, [&](ExternalLoop& loop) { tacit::script::exit_barrier(loop, timeout_s); });
 }
 
 void tacit_close(tacit_session* session) {

@@ -60,6 +60,22 @@ void CollectiveMonitor::count_step() {
   publish();
 }
 
+void CollectiveMonitor::set_step(long step) {
+  const std::lock_guard lock(mutex_);
+  throw_if_aborted();
+  position_.steps = step;
+  publish();
+}
+
+long CollectiveMonitor::furthest_step() {
+  const std::lock_guard lock(mutex_);
+  long step = 0;
+  for (const int rank : members_) {
+    if (store_ != nullptr && rank != rank_) step = std::max<long>(step, store_->position_of(rank).steps);
+  }
+  return step;
+}
+
 void CollectiveMonitor::expect_all_ranks(const std::string& call, long step, const Sum& sum,
                                          const Limit& limit) {
   std::unique_lock lock(mutex_);
@@ -101,11 +117,6 @@ void CollectiveMonitor::end() {
 void CollectiveMonitor::set_blocked(bool blocked) {
   const std::lock_guard lock(mutex_);
   is_blocked_ = blocked;
-}
-
-void CollectiveMonitor::keep_alive() {
-  const std::lock_guard lock(mutex_);
-  publish();
 }
 
 void CollectiveMonitor::watch(const std::stop_token& stop) {

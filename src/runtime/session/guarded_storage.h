@@ -11,12 +11,12 @@
 
 namespace tacit {
 
-// What the current step has done to the script's tensors; see the accessors of ExternalLoop.
+// What the current step has done to the script's tensors; see tacit_step_flags.
 struct StepEvents {
-  bool all_finite = true;
+  bool all_finite = true;  // of all ranks' gradients, if the step has exchanged them
   bool has_new_gradients = false;
-  bool was_restored = false;
-  bool was_replaced = false;
+  bool was_restored = false;  // this rank's update has been discarded
+  bool was_replaced = false;  // by the model of a joining site
 };
 
 // Forwards to the script's storage, and adds the UpdateGuard and a site's SharedState.

@@ -63,6 +63,25 @@ bool StepRecord::changes_members() const {
   return admits_sites || find(SiteState::left) || (find(SiteState::leaving) && find(SiteState::training));
 }
 
+tacit_record StepRecord::view_of(int rank) const {
+  tacit_record view{};
+  for (int other = 0; other < std::ssize(partition.parts); ++other) {
+    const int parts = partition.parts[static_cast<std::size_t>(other)];
+    if (other == rank) {
+      view.first_part = view.total_parts;
+      view.own_parts = parts;
+      view.index = view.training_sites;
+    }
+    view.total_parts += parts;
+    if (parts > 0) ++view.training_sites;
+  }
+  view.splits = partition.splits ? 1 : 0;
+  view.has_unequal_ranks = has_unequal_ranks ? 1 : 0;
+  view.ended_by = find(SiteState::ending_job).value_or(-1);
+  view.batch = batch;
+  return view;
+}
+
 std::vector<std::byte> StepRecord::serialize() const {
   std::vector<std::byte> bytes;
   append_message(bytes, {},

@@ -59,6 +59,8 @@ struct StepRecord {
   [[nodiscard]] double fraction(int rank) const;
   // Returns whether sites join or leave after these steps. If none trains any longer, the job ends instead.
   [[nodiscard]] bool changes_members() const;
+  // Returns the fields of the C API's record that follow from this one, for the site of that rank.
+  [[nodiscard]] tacit_record view_of(int rank) const;
 
   [[nodiscard]] std::vector<std::byte> serialize() const;
   [[nodiscard]] static std::size_t serialized_size(int sites);

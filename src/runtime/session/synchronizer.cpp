@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/system.h"
+
 namespace tacit {
 
 // NOLINTNEXTLINE(readability-function-size): the five parameters are unrelated and of distinct types
@@ -150,7 +152,6 @@ void Synchronizer::exchange_records() {
 }
 
 void Synchronizer::apply_record() {
-  constexpr double forever_s = 1e8;
   const StepRecord& record = records_->record();
   const auto rank = static_cast<std::size_t>(engine_.rank());
   if (record.states[rank] == SiteState::left) return leave();

@@ -11,7 +11,7 @@
 namespace tacit::tcp {
 namespace {
 
-constexpr double forever_s = 1e8, goodbye_s = 1;
+constexpr double goodbye_s = 1;
 constexpr std::size_t max_report_bytes = 16 << 10, max_rejected = 16;
 
 }  // namespace

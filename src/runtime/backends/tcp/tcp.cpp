@@ -71,6 +71,7 @@ class TcpBackend final : public ProcessBackend,
   }
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
   std::string broadcast(const std::string& text) override;
+  bool await_members(double seconds) override;
   Engine& open_engine() override;
   void close_engine() override;
   void set_elastic(bool enabled) override;
@@ -113,6 +114,7 @@ class TcpBackend final : public ProcessBackend,
   void check_links();
   void leave_if_stalled();
   void depart(const std::string& reason);
+  void begin_epoch();
   void destroy_transport();
 
   // ConnectionProvider and AcceptPolicy. All but fail() run on the event loop thread.
@@ -133,6 +135,7 @@ class TcpBackend final : public ProcessBackend,
   std::vector<int> joined_ranks_;
   int coordinator_rank_ = 0;  // among the current members
   std::uint32_t epoch_ = 0, generation_ = 1;
+  ControlEndpoint* begin_endpoint_ = nullptr;  // on which the epoch began; a failover may retire it
   bool elastic_ = false;
   std::atomic<double> active_s_{0};  // when the node's thread last took a step or waited
   // The members below are accessed on the event loop thread.
@@ -336,8 +339,8 @@ void TcpBackend::log_generation() {
   log_members(*this, static_cast<std::uint32_t>(Key(coordinator.incarnation).at(generation_).bits()));
 }
 
-// Creates the transport for a new epoch and waits for all ranks to do the same.
-Engine& TcpBackend::open_engine() {
+// Creates the transport for a new epoch, and reports that to the coordinator.
+void TcpBackend::begin_epoch() {
   if (!rendezvous_done_) rendezvous({});
   if (epoch_ == 0) log_generation();
   active_s_ = monotonic_seconds();
@@ -350,7 +353,17 @@ Engine& TcpBackend::open_engine() {
     check_links();
   });
   members_.on_change([this] { transport_->wake(); });
-  control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
+  begin_endpoint_ = control_plane_.control();
+  begin_endpoint_->start_round(RoundKind::begin, "", empty_result);
+}
+
+bool TcpBackend::await_members(double seconds) {
+  if (!transport_) begin_epoch();
+  return begin_endpoint_->wait_result(seconds).has_value();
+}
+
+Engine& TcpBackend::open_engine() {
+  await_members(forever_s);
   decisions().write("open", "");
   // A stalled site leaves before the others suspect their connections to it.
   const double timeout_s = settings_.timeout_s + (connects_sites() ? 2 * settings_.heartbeat_timeout_s : 0);

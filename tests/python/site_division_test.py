@@ -381,6 +381,20 @@ def test_a_resumed_scheduler_stays_at_the_saved_step_although_the_model_is_ahead
         assert scheduler.last_epoch == site.step == 2
 
 
+@pytest.mark.parametrize("batch_size", [2, 16])
+def test_a_checkpoint_keeps_its_step_if_the_batch_size_changes(batch_size):
+    model, optimizer, _ = regression()
+    with tacit.torch.Site(model, optimizer, batch_size=8, port=free_port()) as site:
+        for _ in range(3):
+            optimizer.step()
+        state = site.state_dict()
+    with tacit.torch.Site(
+        model, optimizer, batch_size=batch_size, state=state, port=free_port()
+    ) as site:
+        assert site.step == 3
+        assert site.state_dict()["samples"] == 3 * batch_size
+
+
 def test_a_loader_must_be_sharded_before_it_is_iterated():
     model, optimizer, _ = regression()
     batches = iter(loader := torch.utils.data.DataLoader(range(8), 4))

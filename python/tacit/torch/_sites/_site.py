@@ -27,7 +27,7 @@ from .._replica._deepspeed import ZeroOptimizer
 from .._replica._masters import optimized_parameters
 from .._replica._replica import Replica
 from .._replica._shards import uncopied
-from ._bookmark import Bookmark, find_bookmark, save_with_optimizer
+from ._bookmark import Bookmark, find_bookmark, save_with_optimizer, with_batch_size
 from ._data import Data
 from ._driver import Driver
 from ._job import Script
@@ -139,6 +139,8 @@ class Site:
                 "the model's weights are not those that were saved with `state`; load them "
                 "before creating the site"
             )
+        if state and not self._launch.has_backend:
+            state = with_batch_size(state, batch_size * self._launch.world.size)
         script = Script(
             self._replica,
             self._launch,
@@ -416,6 +418,7 @@ class Site:
         return Bookmark(
             self.job_name,
             self.samples,
+            self._driver.batch_size,
             self._data.position,
             self._data.saved_order(),
             self._schedulers.ticks,

@@ -14,12 +14,14 @@ memory      the extra memory of a site at 124M parameters, and the bytes that a 
             within it
 rounds      the CPU time of a round at 124M parameters
 faults      random faults in jobs of two to four sites
+starts      100 jobs whose five sites start at once, beside a busy process for each core
 """
 
 import argparse
 import collections
 import contextlib
 import json
+import multiprocessing
 import os
 import statistics
 import sys
@@ -38,6 +40,7 @@ SMALL_BIT_PER_S = 32 * SMALL_PARAMETERS / (RATIO * SMALL_STEP_S)
 LATE_S = 40  # a third of the time that divided.py takes on one site
 LORA_MODEL, LORA_BIT_PER_S = "distilbert/distilgpt2", 300_000
 SEEDS, FAULT_JOBS, FAULTS_PER_JOB = range(3), 10, 63
+STARTS = 100
 
 
 def measure(cache, script, hosts, link, **config):
@@ -308,6 +311,32 @@ def faults(cache):
     print(", ".join(f"{name}: {count}" for name, count in totals.items()))
 
 
+def spin():
+    while True:
+        pass
+
+
+def starts(cache):
+    from site_faults import start_together
+
+    if "starts" not in cache.results:
+        load = [multiprocessing.Process(target=spin, daemon=True) for _ in range(os.cpu_count())]
+        for process in load:
+            process.start()
+        successes = 0
+        for seed in range(STARTS):
+            with tempfile.TemporaryDirectory() as directory:
+                try:
+                    start_together(directory, seed)
+                    successes += 1
+                except (AssertionError, TimeoutError) as error:
+                    print(error, file=sys.stderr)
+        for process in load:
+            process.terminate()
+        cache.add("starts", {"successes": successes})
+    print(f"{cache.results['starts']['successes']} of {STARTS} starts have succeeded")
+
+
 def main():
     parts = {
         function.__name__: function
@@ -324,6 +353,7 @@ def main():
             memory,
             rounds,
             faults,
+            starts,
         )
     }
     parser = argparse.ArgumentParser(
@@ -341,6 +371,7 @@ def main():
         "memory",
         "rounds",
         "faults",
+        "starts",
     }:
         sys.exit("Set TACIT_DATA to the directory that contains tinyshakespeare/ and wikitext-2/.")
     if arguments.rerun:

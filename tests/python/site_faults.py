@@ -67,6 +67,18 @@ def checkpoint_loss(site):
     return (model(inputs) - inputs[:, :7]).square().mean().item()
 
 
+def start_together(directory, seed):
+    """Start five sites in a random order. All must take every step, and end with one model."""
+    with Cluster(directory, min_sites=5, steps=10, heartbeat_timeout_s=10) as cluster:
+        sites = [cluster.add(name, start=False) for name in "abcde"]
+        for site in random.Random(seed).sample(sites, len(sites)):
+            site.start()
+        results = cluster.results(sites, 120)
+        assert {result["steps"] for result in results} == {10}, cluster.describe()
+        assert len({result["checksum"] for result in results}) == 1, cluster.describe()
+        assert not any("warning" in site.output for site in sites), cluster.describe()
+
+
 def inject_faults(directory, seed, count, method="auto"):
     """Run a job of two to four sites, of which up to three refuse connections.
 

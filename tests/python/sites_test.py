@@ -14,7 +14,7 @@ import pytest
 
 import job
 import tacit
-from site_faults import inject_faults
+from site_faults import inject_faults, start_together
 from sites import Cluster, free_port, wait_until
 
 DILOCO = '''schedule = "every(8)"
@@ -473,6 +473,10 @@ def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):
         "buffers differ from those of site" in sites[2].output
         and "same batches" not in sites[1].output
     )
+
+
+def test_five_sites_start_at_once(tmp_path):
+    start_together(tmp_path, seed=0)
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ Also passes exceptions and signals across the library.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import contextlib
 import ctypes
 import enum
@@ -181,19 +182,20 @@ def deferring_signals() -> Iterator[None]:
     would discard an exception such as KeyboardInterrupt, and the library would continue as if the
     callback had done its work.
     """
+    # The wrappers in `signal` raise and catch an exception for each handler, which slows a step.
     numbers = _SIGNALS if threading.current_thread() is threading.main_thread() else ()
     handlers = {
-        int(number): handler for number in numbers if callable(handler := signal.getsignal(number))
+        int(number): handler for number in numbers if callable(handler := _signal.getsignal(number))
     }
     try:
         for number in handlers:
-            signal.signal(
+            _signal.signal(
                 number, lambda received, _: _deferred.setdefault(received, handlers[received])
             )
         yield
     finally:
         for number, handler in handlers.items():
-            signal.signal(number, handler)
+            _signal.signal(number, handler)
         _run_deferred_handlers()
 
 

@@ -3,7 +3,7 @@
 import bisect
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -12,6 +12,7 @@ from . import _shards
 from ._ranks import Ranks
 
 PIECE = 1 << 20  # elements per temporary
+_MAX_CACHED_SPANS = 4096  # the pieces of a pass change with the format of its message
 
 
 def overlap(a: range, b: range) -> range:
@@ -45,6 +46,11 @@ class _Shard:
                 ]
             elif index > 0:
                 self.is_first_copy = False
+
+    def is_plain_on(self, device: object) -> bool:
+        """Return whether this is a whole, contiguous float32 tensor on that device."""
+        is_flat = not self.is_distributed and self.local.is_contiguous()
+        return is_flat and self.local.dtype == torch.float32 and self.local.device == device
 
     def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
         """Copy the elements of `span` that this rank holds to `values`, or from them."""
@@ -81,12 +87,23 @@ class _Shard:
 
 def row_sums(tensor: torch.Tensor, columns: int) -> torch.Tensor:
     """Return each row's sum over this rank's first few columns, on the tensor's device."""
+    if not hasattr(tensor, "device_mesh"):
+        return tensor.flatten(1)[:, :columns].sum(1, dtype=torch.float32)
     shard = _Shard(tensor, range(tensor.numel()))
     sums = _shards.local(tensor).new_zeros(len(tensor), dtype=torch.float32)
     sums[shard.block[0].start : shard.block[0].stop] = shard.local.flatten(1)[:, :columns].sum(
         1, dtype=torch.float32
     )
     return sums
+
+
+class _Slices(NamedTuple):
+    tensors: list[torch.Tensor]
+    sizes: list[int]
+
+
+def _addresses(tensors: Iterable[Any]) -> list[object]:
+    return [(one.data_ptr(), one.dtype, one.stride()) for one in map(_shards.local, tensors)]
 
 
 class FlatView:
@@ -101,6 +118,8 @@ class FlatView:
 
     def __init__(self, tensors: Iterable[Any], ranks: Ranks | None) -> None:
         tensors = list(tensors)
+        self._addresses = _addresses(tensors)
+        self._slices: dict[range, _Slices | None] = {}
         self._offsets = [0, *itertools.accumulate(tensor.numel() for tensor in tensors)]
         self._shards = [
             _Shard(tensor, range(*ends))
@@ -117,6 +136,10 @@ class FlatView:
             tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
         )
 
+    def is_of(self, tensors: Iterable[Any]) -> bool:
+        """Return whether the view still refers to the memory of its tensors."""
+        return _addresses(tensors) == self._addresses
+
     def read(self, span: range, owner: int, may_alias: bool = False) -> torch.Tensor | None:
         """Return some elements on the rank `owner`, and None on the others.
 
@@ -130,6 +153,8 @@ class FlatView:
             if not others and shard.local.dtype == torch.float32 and shard.local.is_contiguous():
                 return part(shard.local.view(-1), shard.span, span)
         values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
+        if not self._is_sharded and (slices := self._slices_of(span)):
+            return torch.cat(slices.tensors, out=values)
         if self._is_sharded:
             values.fill_(-0.0)  # the sum then keeps the sign of a zero
         for shard in self._overlapping(span):
@@ -146,6 +171,9 @@ class FlatView:
         if len(self._members) > 1:
             values = values.to(self._staging)
             dist.broadcast(values, self._members[owner], self._group)
+        if values.device == self.device and (slices := self._slices_of(span)):
+            torch._foreach_copy_(slices.tensors, values.split_with_sizes(slices.sizes))
+            return
         for shard in self._overlapping(span):
             shard.copy(span, values, stores=True)
 
@@ -164,6 +192,22 @@ class FlatView:
                 )
                 narrow.copy_(narrow.to(dtype))
         return values
+
+    def _slices_of(self, span: range) -> _Slices | None:
+        """Return the elements of several tensors, if one operation can copy them all."""
+        if span in self._slices:
+            return self._slices[span]
+        if len(self._slices) == _MAX_CACHED_SPANS:
+            self._slices.clear()
+        shards = list(self._overlapping(span))
+        slices = None
+        if len(shards) > 1 and all(shard.is_plain_on(self._staging) for shard in shards):
+            tensors = [
+                part(one.local.view(-1), one.span, overlap(span, one.span)) for one in shards
+            ]
+            slices = _Slices(tensors, list(map(len, tensors)))
+        self._slices[span] = slices
+        return slices
 
     def _overlapping(self, span: range) -> Iterator[_Shard]:
         yield from self._shards[

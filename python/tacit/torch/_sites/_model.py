@@ -169,6 +169,7 @@ class SiteModel(Model):
         self._state: ShardedState | None = None
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
         weights = self._flatten(self._replica.weights())
+        self._weights = weights  # the last view
         location = script.options.state_location
         if looks_ahead:
             names = list(self._padding.insert(self._replica.parameters))
@@ -354,7 +355,10 @@ class SiteModel(Model):
         if role in self._views:
             return self._views[role]
         if role == Role.PARAMETERS:
-            view = self._flatten(self._replica.weights())
+            weights = self._replica.weights()
+            if not self._weights.is_of(self._padding.insert(weights).values()):
+                self._weights = self._flatten(weights)
+            view = self._weights
         elif role == Role.GRADIENTS:
             view = self._flatten(self._replica.gradients())
         else:

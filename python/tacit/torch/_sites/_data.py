@@ -304,7 +304,7 @@ class Data:
             common = {name for name, state in own.states.items() if state == of_rank_0[name]}
             states = {name: state for name, state in order.states.items() if name in common}
             streams.follow(order._replace(states=states))
-        self._driver.reports.offer_order(streams.share)
+        self._driver.reports.serve_order(streams.share)
         return streams
 
     def _multiple(self) -> int:

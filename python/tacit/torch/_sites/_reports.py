@@ -44,7 +44,7 @@ class Reports:
         own.revision = zlib.crc32(repr(urgent).encode())
         return own.to_json()
 
-    def offer_order(self, share: Callable[[int], Order]) -> None:
+    def serve_order(self, share: Callable[[int], Order]) -> None:
         """Answer the requests of sites that join from now on."""
         self._share_order = share
         self.own.has_order = True
@@ -58,13 +58,13 @@ class Reports:
         return None
 
     def awaits_order(self, status: Status) -> bool:
-        """Return whether another site has the job's order, or is going to define it."""
+        """Return whether another site has the job's order, or the coordinator may define it."""
 
         def may_provide(site: Peer) -> bool:
             if site.report.has_order or not site.report.revision:
                 return True
             is_starting = not site.report.steps and site.report.state != State.FINISHED
-            return is_starting and site.rank < status.rank
+            return is_starting and site.rank == status.coordinator
 
         return self.find_order(status) is None and any(map(may_provide, status.others))
 
@@ -92,13 +92,18 @@ class Reports:
         return any(may_follow(site.report) for site in status.others)
 
     def agreed_value(self, status: Status) -> Any:
-        """Return the coordinator's value for the latest call, or else that of the lowest rank."""
+        """Return the coordinator's value for the latest call, or else that of the lowest rank.
+
+        It replaces this site's own, which a slower site may read after the coordinator has failed.
+        """
         own = self.own.proposals[-1]
         values = {status.rank: own.value}
         for site in status.others:
             for proposal in filter(own.matches, site.report.proposals):
                 values[site.rank] = proposal.value
-        return json.loads(values.get(status.coordinator, values[min(values)]))
+        value = values.get(status.coordinator, values[min(values)])
+        self.own.proposals[-1] = own._replace(value=value)
+        return json.loads(value)
 
     def reference(self, status: Status) -> Reference | None:
         """Return the site that has followed the job's schedule longest, unless it is this one."""
@@ -130,10 +135,10 @@ class Reports:
         return any(map(call.matches, self.own.proposals))
 
     def _answer(self, status: Status) -> tuple[int, dict[str, Any]] | None:
-        """Return the order for the first request, unless a site of lower rank answers it."""
+        """Return the order for the first request, unless the coordinator answers it."""
         if self._share_order is None:
             return None
-        if any(site.report.has_order and site.rank < status.rank for site in status.others):
+        if any(site.report.has_order and site.rank == status.coordinator for site in status.others):
             return None
         for site in status.others:
             epoch = site.report.wanted_epoch

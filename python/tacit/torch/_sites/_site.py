@@ -140,7 +140,13 @@ class Site:
                 "before creating the site"
             )
         if state and not self._launch.has_backend:
-            state = with_batch_size(state, batch_size * self._launch.world.size)
+            size = batch_size * self._launch.world.size
+            if state.get("step_samples", size) != size and self._launch.world.rank == 0:
+                warn(
+                    f"the checkpoint has {state['step_samples']} samples per step instead of "
+                    f"{size}. Its step is kept, so its epoch may repeat or omit samples"
+                )
+            state = with_batch_size(state, size)
         script = Script(
             self._replica,
             self._launch,

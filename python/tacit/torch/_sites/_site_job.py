@@ -154,7 +154,10 @@ class SiteJob(Job):
             return value
         self._reports.propose(name, value)
         self._wait_while(lambda status: self._reports.awaits_proposals(status, self._batch is None))
-        return self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
+        agreed = self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
+        with self._using_session():
+            self._monitor.refresh(self.session, force=True)
+        return agreed
 
     def stats(self) -> dict[str, float]:
         if self._names and self.session.active and not self._lock.locked():

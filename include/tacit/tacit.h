@@ -176,8 +176,6 @@ int tacit_open(const char* method, tacit_session** session);
  *   model_step           On a site, the job's steps that its model contains. A job continues from the model
  *                        with the most.
  *   min_sites            A site waits while its job has fewer sites. Default: 1.
- *   scripts_communicate  1 if the sites' scripts wait for each other between steps. A site then postpones its
- *                        recovery from a failure until it has reached the step of the others.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 

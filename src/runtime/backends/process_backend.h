@@ -52,6 +52,8 @@ class ProcessBackend : public Backend {
   // Returns what messages call one of members(), such as "rank 3".
   [[nodiscard]] virtual std::string member_name(int member) const { return "rank " + std::to_string(member); }
 
+  // Returns whether the sites' scripts also wait for each other between steps, in their own collectives.
+  [[nodiscard]] virtual bool scripts_communicate() const { return false; }
   // On a joining site, connects to a member of the job. Throws Error of kind `timeout` if it finds none.
   virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
   // Returns the other ends of such connections that have arrived since the last call.

@@ -142,7 +142,6 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
   if (key == "min_sites") return parse_count(key, value, settings.min_sites);
-  if (key == "scripts_communicate") return parse_flag(key, value, settings.scripts_communicate);
   if (key == "steps") return parse_count(key, value, options.steps);
   if (key == "log_every") return parse_count(key, value, options.log_every);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);

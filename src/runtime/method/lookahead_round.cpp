@@ -191,7 +191,7 @@ tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Term
   return pass;
 }
 
-tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
+tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) const {
   node_.storage->run_pass(pass);
   return pass;
 }

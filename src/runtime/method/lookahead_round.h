@@ -55,7 +55,7 @@ class LookaheadRound final : public Average {
   [[nodiscard]] double anchor_squared_norm();
   [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind, SparseAllReduce::Terms own = {},
                                      SparseAllReduce::Terms mean = {}) const;
-  tacit_pass run_in_storage(tacit_pass pass);
+  tacit_pass run_in_storage(tacit_pass pass) const;
   [[nodiscard]] Change change_of(const Parameters::Visit& visit);
   void keep_only_change(const Parameters::Visit& visit);
   [[nodiscard]] double run_on_parameters(const tacit_pass& pass);

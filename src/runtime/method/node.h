@@ -79,7 +79,7 @@ class Node {
   // Makes the next step end with a blocking average, if the method averages whole models.
   void request_average() { context_.schedule.request_average(); }
   // Returns the steps for which the next round may stay in flight.
-  [[nodiscard]] long delay() { return context_.schedule.delay(); }
+  [[nodiscard]] long delay() const { return context_.schedule.delay(); }
   [[nodiscard]] long long model_step() const { return context_.model_step; }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;

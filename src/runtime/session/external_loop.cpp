@@ -48,7 +48,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   if (!run_.is_connected()) {
     const long step = run_.progress.step();
     run_until_script();
-    if (run_.progress.step() > step) return false;
+    if (run_.has_ended() || run_.progress.step() > step) return false;
   }
   if (run_.progress.begin_step(batch)) {
     run_.attempt([this] { submit_batch(); });
@@ -172,8 +172,6 @@ void ExternalLoop::call_between_steps(const char* operation, const std::function
     fail<ErrorKind::call_order>("cannot {} {}; do that between steps, before end()", operation,
                                 stage() == Stage::ended ? "after the run has ended" : "during a step");
   }
-  if (!run_.is_connected())
-    fail<ErrorKind::call_order>("cannot {} until the sites have reconnected", operation);
   std::exception_ptr error;
   const auto action = [&] {
     try {
@@ -186,6 +184,8 @@ void ExternalLoop::call_between_steps(const char* operation, const std::function
   };
   while (run_.is_connected() && !run_.attempt(action)) run_until_script();
   if (error) std::rethrow_exception(error);
+  if (!run_.is_connected() && !run_.has_ended())
+    fail<ErrorKind::call_order>("cannot {} until the sites have reconnected", operation);
 }
 
 void ExternalLoop::expect_no_gradients() const {
@@ -225,7 +225,10 @@ void ExternalLoop::run_synchronizer() {
         synchronizer().submit_update();
         break;
       case Synchronizer::Need::messages: break;
-      case Synchronizer::Need::nothing: record_.model_step = run_.node()->model_step(); return run_.finish();
+      case Synchronizer::Need::nothing:
+        record_.model_step = run_.node()->model_step();
+        if (!run_.progress.is_out_of_data()) run_.progress.set_step(synchronizer().step());
+        return run_.finish();
     }
   }
 }
@@ -234,7 +237,7 @@ void ExternalLoop::run_synchronizer() {
 // of its own. This site then takes the step alone, and both reconnect in the next.
 bool ExternalLoop::postpone_generation() {
   const bool trains = report_ && report_->state == SiteState::training;
-  if (run_.is_connected() || !trains || !run_.settings.scripts_communicate) return false;
+  if (run_.is_connected() || !trains || !run_.backend.scripts_communicate()) return false;
   const std::optional<long> step = run_.await_scripts();
   if (!step) return false;
   run_.progress.set_step(*step);
@@ -278,9 +281,8 @@ void ExternalLoop::prepare_batch() {
     run_.log.set_first_step(run_.progress.script_step());
   }
   if (is_first || !run_.progress.is_behind()) publish_membership();
-  if (is_first && run_.progress.is_behind())
-    current.joined_model =
-        current.replica.snapshot();  // the script may load older weights before its first step
+  // The script may load older weights before its first step.
+  if (is_first && run_.progress.is_behind()) current.joined_model = current.replica.snapshot();
   run_.guarded.prepare_step(current.replica);
   if (run_.backend.generation() == 1) fingerprint_.compare_if_due(current.replica, current.engine);
 }

@@ -26,7 +26,6 @@ struct LoopSettings {
   int threads = 1;                               // for passes over the parameters
   long long model_step = 0;                      // the job's steps that a site's model contains
   int min_sites = 1;                             // a site waits while its job has fewer
-  bool scripts_communicate = false;              // the sites' scripts also wait for each other between steps
   std::optional<long> resumed_step = {};         // a site's first step, or that up to which the log is kept
   std::function<void(const ModelDownload::Progress&)> on_download = {};  // called before `interrupted`
 };

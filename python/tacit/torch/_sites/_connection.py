@@ -35,6 +35,7 @@ class _Spec:
     experiment: str
     interface: str = ""
     rank: int = -1
+    scripts_communicate: bool = False
 
 
 class Connection:
@@ -71,7 +72,7 @@ class Connection:
             # The scripts also wait for each other in their own collectives, so none can be dropped.
             self._spec = dataclasses.replace(
                 self._spec,
-                timeout_s=_NEVER_S,
+                scripts_communicate=True,
                 heartbeat_timeout_s=options.timeout_s,
                 **launch.connect(self._spec.port),
             )
@@ -137,13 +138,7 @@ class Connection:
         backend = self.decisions.backend(vars(spec))
         self.session = self._script.make_session(backend=backend, resumed_step=step)
         self._model.attach(self.session)
-        self.session._set(
-            {
-                "model_step": self._model.step,
-                "min_sites": self._monitor.min_sites,
-                "scripts_communicate": int(self._script.launch.is_divided),
-            }
-        )
+        self.session._set({"model_step": self._model.step, "min_sites": self._monitor.min_sites})
         self.session._require(self._required)
         self.session._start_site(self._on_wait)
         self._monitor.refresh(self.session, force=True)

@@ -37,7 +37,8 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
   // All sites pause while one may reconnect, so find out whether its process still exists.
   active->on_site_disconnect([this, active](int rank) {
     dial_(rank, ConnectionKind::probe, [active, rank](const DialResult& result) {
-      if (result.has_exited) active->evict_if_disconnected(rank);
+      constexpr double grace_s = 0.5;  // the port may have been that of a tunnel
+      if (result.has_exited) active->await_reconnect(rank, grace_s);
     });
   });
   use(std::move(coordinator), members_.rank());

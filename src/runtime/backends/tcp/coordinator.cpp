@@ -186,8 +186,9 @@ void Coordinator::await_members() {
   const bool has_quorum = is_quorum(next.members), quorum_without_joiners = is_quorum(survivors);
   const double waited_s = loop_.now() - recovery_start_s_;
   const double reconnect_s = members_.is_open() ? 3 * grace_s : grace_s;  // a site may need a forwarder
-  const double required_wait_s = quorum_without_joiners ? std::min(reconnect_s, policy_.heartbeat_timeout_s)
-                                                        : 1.5 * policy_.heartbeat_timeout_s;
+  const bool may_evict_soon = quorum_without_joiners && !policy_.keeps_members;
+  const double required_wait_s =
+      may_evict_soon ? std::min(reconnect_s, policy_.heartbeat_timeout_s) : 1.5 * policy_.heartbeat_timeout_s;
   if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);
   members_.set_has_quorum(has_quorum || waited_s <= grace_s);
@@ -342,16 +343,17 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
   } else if (!peer.left && !peer.evicted && !(members_.is_open() && is_elastic() && !is_recovering())) {
     continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
   } else if (peer.is_active()) {
-    peer.reconnect_timer =
-        loop_.after(policy_.reconnect_timeout_s(), [this, rank] { evict_if_disconnected(rank); });
+    await_reconnect(rank, policy_.reconnect_timeout_s());
     if (on_site_disconnect_) on_site_disconnect_(rank);
   }
   finish_if_drained();
 }
 
-void Coordinator::evict_if_disconnected(int rank) {
-  if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
-    continue_without({rank}, disconnect_message(rank, ""));
+void Coordinator::await_reconnect(int rank, double seconds) {
+  state(rank).reconnect_timer = loop_.after(seconds, [this, rank] {
+    if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
+      continue_without({rank}, disconnect_message(rank, ""));
+  });
 }
 
 // A rank's own error is the most informative, so a rank reported by a peer gets a moment to send it. If the
@@ -384,7 +386,7 @@ std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
   RankState& peer = state(suspect);
   peer.reports =
       loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
-  if (is_elastic() && peer.reports < (is_open ? 4 : 2)) return {};
+  if (is_elastic() && (policy_.keeps_members || peer.reports < (is_open ? 4 : 2))) return {};
   return {suspect};
 }
 

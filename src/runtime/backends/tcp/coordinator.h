@@ -33,8 +33,8 @@ class Coordinator final : public ControlEndpoint {
   void on_site_disconnect(std::function<void(int rank)> callback) {
     on_site_disconnect_ = std::move(callback);
   }
-  // Stops waiting for such a site, unless it has reconnected.
-  void evict_if_disconnected(int rank);
+  // Evicts such a site unless it reconnects within that time, which replaces any earlier limit.
+  void await_reconnect(int rank, double seconds);
   // Starts a new generation without evicting a rank.
   void restart_generation(const std::string& reason) { continue_without({}, reason); }
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger

@@ -651,6 +651,31 @@ std::pair<std::optional<std::string>, DialResult> request_status(const Endpoint&
   return result;
 }
 
+// Asks the job for its name and its members, and chooses this site's rank.
+void find_place_in_job(JobSettings& settings) {
+  SiteSettings& site = *settings.site;
+  const auto status = ordered_json::parse(request_job_status(site.join, settings.environment, site));
+  if (!status.at("is_running").get<bool>() && status.at("has_quorum").get<bool>())
+    fail<ErrorKind::timeout>("the site at {} is not part of a job yet", site.join);
+  site.job_name = status.at("job_name").get<std::string>();
+  for (const ordered_json& other : status.at("sites")) {
+    if (other.at("name") == site.name && other.at("rank") == status.at("rank"))
+      fail(
+          "the site at {} is also named {}; give each site its own name, and the first site no address to "
+          "join",
+          site.join, site.name);
+    if (other.at("name") != site.name || other.at("rank") != 0) continue;
+    const bool is_member = other.at("is_member").get<bool>();
+    const bool has_first_rank = is_member || !former_rank(status, site.name);
+    if (has_first_rank && !status.at("has_quorum").get<bool>()) return;  // the job needs its vote
+    if (!is_member) continue;
+    // Not fatal, because the member may be this site's previous process, which will soon be dropped.
+    fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
+  }
+  settings.identity.rank = choose_rank(status, site.name);
+  site.join += other_addresses(status);
+}
+
 }  // namespace
 
 // A corrupted handshake can look like a different secret, so that is believed only if it repeats.
@@ -710,7 +735,11 @@ JobSettings parse_site_settings(Args& args) {
       static_cast<int>(args.integer("streams", 1, "Number of connections to each site", between(1, 64)));
   site.decision_log =
       args.text("decision_log", "", "File for the decisions from which this session can be replayed");
+  site.scripts_communicate =
+      args.flag("scripts_communicate", false, "Whether the sites' scripts wait for each other between steps");
   args.reject_unused();
+  if (site.scripts_communicate && !site.decision_log.empty())
+    fail("decision_log is only for independent sites");
   if (site.name.empty())
     site.name =
         host_name().substr(0, max_name_size - 6) + (site.port > 0 ? fmt::format(":{}", site.port) : "");
@@ -722,27 +751,7 @@ JobSettings parse_site_settings(Args& args) {
   settings.identity.job = public_job_name;
   settings.identity.size = max_sites;
   settings.identity.rank = std::max(rank, 0);
-  if (rank >= 0 || site.join.empty()) return settings;
-  const auto status = ordered_json::parse(request_job_status(site.join, settings.environment, site));
-  if (!status.at("is_running").get<bool>() && status.at("has_quorum").get<bool>())
-    fail<ErrorKind::timeout>("the site at {} is not part of a job yet", site.join);
-  site.job_name = status.at("job_name").get<std::string>();
-  for (const ordered_json& other : status.at("sites")) {
-    if (other.at("name") == site.name && other.at("rank") == status.at("rank"))
-      fail(
-          "the site at {} is also named {}; give each site its own name, and the first site no address to "
-          "join",
-          site.join, site.name);
-    if (other.at("name") != site.name || other.at("rank") != 0) continue;
-    const bool is_member = other.at("is_member").get<bool>();
-    const bool has_first_rank = is_member || !former_rank(status, site.name);
-    if (has_first_rank && !status.at("has_quorum").get<bool>()) return settings;  // the job needs its vote
-    if (!is_member) continue;
-    // Not fatal, because the member may be this site's previous process, which will soon be dropped.
-    fail<ErrorKind::timeout>("the job's first site is also named {}; give each site its own name", site.name);
-  }
-  settings.identity.rank = choose_rank(status, site.name);
-  site.join += other_addresses(status);
+  if (rank < 0 && !site.join.empty()) find_place_in_job(settings);
   return settings;
 }
 

@@ -43,6 +43,9 @@ class TcpBackend final : public ProcessBackend,
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
   bool connects_sites() const override { return settings_.site.has_value(); }
+  bool scripts_communicate() const override {
+    return connects_sites() && settings_.site->scripts_communicate;
+  }
   int coordinator_rank() const override { return coordinator_rank_; }
   void defer_joins(bool defers) override;
   bool has_deferred_joins() const override {
@@ -157,8 +160,10 @@ TcpBackend::TcpBackend(const JobSettings& settings)
           settings.identity.rank, settings.identity.size, [this] { poll_while_waiting(); },
           settings.site.has_value()),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
-      control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
-                     std::bind_front(&TcpBackend::dial_member, this)) {
+      control_plane_(
+          loop_, members_,
+          {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks, scripts_communicate()},
+          std::bind_front(&TcpBackend::dial_member, this)) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.job = sha256(settings.identity.job);
@@ -307,7 +312,7 @@ void TcpBackend::check_links() {
   if (!transport_) return;
   const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
   transport_->check_links(interval_s);
-  if (connects_sites()) leave_if_stalled();
+  if (connects_sites() && !scripts_communicate()) leave_if_stalled();
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
 }
 

@@ -3,6 +3,7 @@ independent sites.
 """
 
 import concurrent.futures
+import functools
 import itertools
 import math
 import os
@@ -10,6 +11,7 @@ import pathlib
 import re
 import subprocess
 import sys
+import types
 
 import pytest
 import torch
@@ -109,6 +111,22 @@ def save_language_model(directory):
     return directory
 
 
+def finetuning_losses(directory, weights, step):
+    """Return the losses of some weights on rank 0's batch after a step, and on the whole text."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    example = types.ModuleType("finetune")
+    exec((EXAMPLES / "finetune.py").read_text(), vars(example))
+    example.DistributedSampler = functools.partial(
+        example.DistributedSampler, num_replicas=2, rank=0
+    )
+    model = AutoModelForCausalLM.from_pretrained(directory)
+    model.load_state_dict(weights)
+    sequences = example.read_sequences(TEXT, AutoTokenizer.from_pretrained(directory))
+    batch = next(example.batches_from(step, sequences))
+    return example.evaluate(model, batch), example.evaluate(model, sequences)
+
+
 class TestExamples:
     @pytest.mark.parametrize(
         ("method", "backend"),
@@ -154,14 +172,17 @@ class TestExamples:
         outputs = [torchrun(*command, "--steps=25", cwd=tmp_path, second_cwd=other, ranks=1)]
         # As if the first host had been killed before saving its own.
         (tmp_path / "finetuned/checkpoint.pt").unlink()
-        saved_step = torch.load(other / "finetuned/checkpoint.pt")["site"]["script_samples"] // 8
+        saved = torch.load(other / "finetuned/checkpoint.pt")
+        saved_step = saved["site"]["script_samples"] // 8
         outputs.append(torchrun(*command, "--steps=60", cwd=tmp_path, second_cwd=other, ranks=1))
         first, second = (
             float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
         )
         step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
         assert saved_step == 20 and int(step) == saved_step + 1
-        assert float(loss) < first + 0.5 and second < first < 4
+        expected, saved_loss = finetuning_losses(model, saved["model"], saved_step)
+        assert float(loss) == pytest.approx(expected, abs=0.05)  # with dropout
+        assert saved_loss < first + 0.5 and second < first < 4
         AutoTokenizer.from_pretrained(tmp_path / "finetuned/model")
 
     @pytest.mark.full

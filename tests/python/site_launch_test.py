@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import socket
+import subprocess
 import sys
 import time
 
@@ -107,20 +108,28 @@ def test_the_hosts_count_the_same_steps_after_an_overflow(method, fused):
     assert first == second and first[0] == 20 and torch.tensor(first[1]).isfinite().all()
 
 
-def break_connections(site):
-    """Shut down this process's connections to the other sites, but not those of PyTorch."""
+def break_connections(site, seconds):
+    """Shut down the connections to the other sites, but not PyTorch's, and freeze for that long."""
     peers = site._driver._job._monitor.status.sites
     ports = {int(peer.address.rpartition(":")[2]) for peer in peers}
+    connections = []
     for name in os.listdir("/proc/self/fd"):
-        with (
-            contextlib.suppress(OSError, IndexError),
-            socket.fromfd(int(name), socket.AF_INET6, socket.SOCK_STREAM) as connection,
-        ):
+        with contextlib.suppress(OSError, IndexError):
+            connection = socket.fromfd(int(name), socket.AF_INET6, socket.SOCK_STREAM)
             if ports & {connection.getsockname()[1], connection.getpeername()[1]}:
-                connection.shutdown(socket.SHUT_RDWR)
+                connections.append(connection)
+    descriptors = [connection.fileno() for connection in connections]
+    code = f"""import contextlib, os, signal, socket, time
+os.kill({os.getpid()}, signal.SIGSTOP)
+for descriptor in {descriptors}:
+    with contextlib.suppress(OSError):
+        socket.socket(fileno=descriptor).shutdown(socket.SHUT_RDWR)
+time.sleep({seconds})
+os.kill({os.getpid()}, signal.SIGCONT)"""
+    subprocess.run([sys.executable, "-c", code], pass_fds=descriptors, check=True)
 
 
-def lose_connections_during_a_barrier(method):
+def lose_connections_during_a_barrier(method, outage_s):
     """Return the job's steps, the generations that the failures have added, and the final model."""
     model = make_model()
     optimizer = make_optimizer(model, "adam")
@@ -134,7 +143,7 @@ def lose_connections_during_a_barrier(method):
             time.sleep(0.02)
             if (site.step, rank()) in ((10, 1), (21, 0)):
                 time.sleep(0.5)  # the other site reaches the barrier, unless the round blocks
-                break_connections(site)
+                break_connections(site, outage_s)
                 time.sleep(1.5)
             optimizer.step()
             steps.append(site.step)
@@ -143,10 +152,16 @@ def lose_connections_during_a_barrier(method):
     return steps, generations, values_of(model)
 
 
-@pytest.mark.parametrize("method", ["auto", 'schedule = "every(4)"', "a2sgd"])
-def test_a_launch_reconnects_while_one_host_waits_in_a_collective_of_the_script(method):
+@pytest.mark.parametrize(
+    ("method", "outage_s"), [("auto", 4), ('schedule = "every(4)"', 0), ("a2sgd", 0)]
+)
+def test_a_launch_reconnects_while_one_host_waits_in_a_collective_of_the_script(method, outage_s):
     first, second = job.run(
-        "site_launch_test.lose_connections_during_a_barrier", 2, 60, method=method
+        "site_launch_test.lose_connections_during_a_barrier",
+        2,
+        60,
+        method=method,
+        outage_s=outage_s,
     )
     assert first == second
     assert first[0] == list(range(1, 31))

@@ -395,6 +395,19 @@ def test_a_checkpoint_keeps_its_step_if_the_batch_size_changes(batch_size):
         assert site.state_dict()["samples"] == 3 * batch_size
 
 
+def test_rounds_follow_weights_that_the_script_moves():
+    model = torch.nn.ParameterList([torch.ones(3), torch.ones(5)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.125)
+    with tacit.torch.Site(model, optimizer, batch_size=1, port=free_port()) as site:
+        for _ in range(4):
+            model[1].data = model[1].data.clone()
+            optimizer.zero_grad()
+            sum(weight.sum() for weight in model).backward()
+            optimizer.step()
+        with site.shared_model():
+            assert torch.cat(list(model)).tolist() == 8 * [0.5]
+
+
 def test_a_loader_must_be_sharded_before_it_is_iterated():
     model, optimizer, _ = regression()
     batches = iter(loader := torch.utils.data.DataLoader(range(8), 4))

@@ -160,12 +160,12 @@ def resume_trainer(directory, **options):
     )
     result["epochs until the early stop"] = (len(seen) - len(result["seen"])) // 400
     train([Interruption(), SiteCallback(**options)])
+    for callbacks in ([], [SiteCallback(batch="grow", **options)]):
+        seen.clear()
+        train(callbacks, f"{directory}/checkpoint-50", gradient_accumulation_steps=2, max_steps=60)
+        assert seen == list(range(80)), "a larger batch must keep the checkpoint's step"
     with pytest.raises(tacit.ConfigError, match="resumes at step 50, but the job is at step 25"):
-        train(
-            [SiteCallback(batch="grow", **options)],
-            f"{directory}/checkpoint-50",
-            gradient_accumulation_steps=2,
-        )
+        train([SiteCallback(state={"samples": 100}, **options)], f"{directory}/checkpoint-50")
     return result
 
 

@@ -67,7 +67,9 @@ void write_control(const Seeds& seeds) {
   seeds.write("bye", 'b', pack(3));
   seeds.write("introduction", 'i', pack(one));
   seeds.write("table", 't', pack(std::vector{one, other, one}));
-  const StepRecord record{.partition = {true, {3, 0}}, .states = {SiteState::training, SiteState::leaving}};
+  const StepRecord record{.partition = {true, {3, 0}},
+                          .states = {SiteState::training, SiteState::leaving},
+                          .plan = RoundPlan{2, {0.5, true}}};
   seeds.write("record", 'R', '\2' + std::string(as_text(record.serialize())));
   const StepReport report{.batches_per_s = 2};
   seeds.write("report", 'S', as_text(std::as_bytes(std::span(&report, 1))));

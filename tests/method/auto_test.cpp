@@ -128,6 +128,27 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   EXPECT_GE(bits / 4, plan_for(0).second);
 }
 
+TEST(Auto, WaitsForEachChangeToBeAnnouncedBetweenSites) {
+  const LinkStats link{.elements = 1e6, .s_per_byte = 2e-6, .step_s = 0.1, .overlaps = true};
+  const auto state = schedules().make("auto")->start({.nodes = 2, .has_sites = true});
+  EXPECT_EQ(state->proposed_plan(), std::nullopt);
+  state->on_probe(link);
+  RoundPlan announced = state->proposed_plan().value();
+  for (int record = 0; record < 2; ++record) {
+    state->follow(announced);
+    const double bytes = announced.message.bits / 8 * link.elements;
+    const double transfer_s = bytes * link.s_per_byte / 100;  // as within a traffic shaper's burst
+    AverageStats stats{0, 0, 0, 0};
+    stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4, true};
+    for (long round = 0; round < 100; ++round) state->on_average(stats);
+    EXPECT_EQ(state->message_plan(), announced.message);
+    const RoundPlan proposed = state->proposed_plan().value();
+    EXPECT_GT(proposed.message.bits, announced.message.bits);
+    EXPECT_LT(proposed.message.bits, 1.3 * announced.message.bits);
+    announced = proposed;
+  }
+}
+
 TEST(Auto, KeepsItsPlanOnAConstantLink) {
   for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
     for (const int latency_us : {50, 25000}) {

@@ -2,6 +2,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <cmath>
+
 #include "base/error.h"
 #include "session/record_exchange.h"
 #include "simulator/sim.h"
@@ -94,7 +96,19 @@ TEST(StepRecord, RejectsInvalidMessages) {
     EXPECT_THROW(StepReport::parse(std::as_bytes(std::span(&report, 1))), Error);
 }
 
+TEST(StepRecord, CarriesOnlyAValidPlan) {
+  const auto transmit = [](const std::optional<RoundPlan>& plan) {
+    return StepRecord::parse(StepRecord{.partition = {}, .states = {}, .plan = plan}.serialize(), 0).plan;
+  };
+  EXPECT_EQ(transmit(std::nullopt), std::nullopt);
+  for (const RoundPlan& plan : {RoundPlan{3, {0.1, true, false}}, {1, {4, false, true}}})
+    EXPECT_EQ(transmit(plan), plan);
+  for (const RoundPlan& plan : {RoundPlan{0, {1}}, {1, {-1}}, {1, {32}}, {1, {NAN}}})
+    EXPECT_THROW(transmit(plan), Error);
+}
+
 constexpr long steps = 200;
+constexpr long replanning_step = 100;
 
 struct Step {
   StepRecord record;
@@ -113,6 +127,7 @@ class Site final : public NodeProgram {
     if (records_.is_due(step)) {
       const SiteState state = step < leaving_step_ ? SiteState::training : SiteState::leaving;
       records_.set_report({.state = state, .batch = batch_of(1, 70)});
+      if (step >= replanning_step) records_.propose(RoundPlan{20 + engine_.rank(), {1, true}});
       records_.advance(step, 0);
       return true;
     }
@@ -161,6 +176,15 @@ TEST(RecordExchange, DividesTheBatchBySpeed) {
   const History history = simulate({3, 3, 1});
   EXPECT_THAT(history.front().record.partition.parts, ElementsAre(24, 23, 23));
   EXPECT_THAT(history.back().record.partition.parts, ElementsAre(30, 30, 10));
+}
+
+TEST(RecordExchange, AnnouncesTheCoordinatorsPlanAheadOfTime) {
+  const History history = simulate({1, 1});
+  const StepRecord& before = history[replanning_step].record;
+  const StepRecord& after = history[static_cast<std::size_t>(replanning_step + 2 * before.steps)].record;
+  EXPECT_EQ(before.plan, std::nullopt);
+  EXPECT_EQ(after.plan, (RoundPlan{20, {1, true}}));
+  EXPECT_EQ(after.steps, 20);
 }
 
 TEST(RecordExchange, HidesALatencyOfMoreThanAStep) {

@@ -78,6 +78,9 @@ class Node {
   void set_batch_size(double samples) { context_.batch_size = samples; }
   // Makes the next step end with a blocking average, if the method averages whole models.
   void request_average() { context_.schedule.request_average(); }
+  // See the functions of ScheduleState.
+  [[nodiscard]] std::optional<RoundPlan> proposed_plan() { return context_.schedule.state().proposed_plan(); }
+  void follow(long step, const RoundPlan& plan) { context_.schedule.follow(step, plan); }
   // Returns the steps for which the next round may stay in flight.
   [[nodiscard]] long delay() const { return context_.schedule.delay(); }
   [[nodiscard]] long long model_step() const { return context_.model_step; }

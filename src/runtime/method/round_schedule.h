@@ -95,6 +95,11 @@ class RoundSchedule {
     state_->on_probe(link);
     close(step - 1);
   }
+  // Uses the plan of the coordinator's record from `step` on.
+  void follow(long step, const RoundPlan& plan) {
+    state_->follow(plan);
+    close(step - 1);
+  }
   // Returns whether `auto` has averaged gradients, which moves the model but not the anchor, since the last
   // completed average. The next average is then exact.
   [[nodiscard]] bool anchor_is_stale() const { return anchor_is_stale_; }

@@ -102,6 +102,8 @@ void RecordExchange::decide(long step, long delay) {
       reports_, [&](const StepReport& report) { return report.batch.ranks != next_.batch.ranks; });
   std::ranges::transform(reports_, next_.states.begin(), &StepReport::state);
   next_.admits_sites = backend_.has_deferred_joins();
+  next_.plan = proposed_plan_;
+  if (next_.plan) delay = std::max(delay, next_.plan->period);
   // A few quick steps, such as empty ones, must not postpone the next join or departure for long.
   const double max_steps = std::min(2.0 * current_.steps, max_record_steps);
   // One of the last two records may have included an evaluation, or a long round.
@@ -111,7 +113,7 @@ void RecordExchange::decide(long step, long delay) {
   reproduce_decision();
 }
 
-// The rest of a record does not depend on timing.
+// The rest of a record follows from values that are reproduced elsewhere.
 void RecordExchange::reproduce_decision() {
   enum Field : std::size_t { steps, admits_sites, splits, first_part };
   std::vector<int>& parts = next_.partition.parts;

@@ -25,6 +25,8 @@ class RecordExchange {
 
   // Sets this site's state and batch for the following reports.
   void set_report(const StepReport& report) { own_ = report; }
+  // Sets the plan that this site announces if it is the coordinator.
+  void propose(const std::optional<RoundPlan>& plan) { proposed_plan_ = plan; }
   // Adds the time in which this site has computed its part of a step.
   void add_step_time(double seconds);
 
@@ -69,6 +71,7 @@ class RecordExchange {
 
   // The inputs of the coordinator's decisions.
   std::vector<StepReport> reports_;  // by rank
+  std::optional<RoundPlan> proposed_plan_;
   LoadBalancer balancer_;
   double begin_s_ = 0;                   // of the current record
   std::array<double, 2> steps_per_s_{};  // under the last records

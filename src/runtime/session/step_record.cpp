@@ -4,6 +4,7 @@
 #include <cmath>
 #include <numeric>
 
+#include "algorithms/compression/sparse_codec.h"
 #include "base/bytes.h"
 
 namespace tacit {
@@ -11,17 +12,37 @@ namespace {
 
 constexpr int max_batch_parts = 1 << 24;
 
-// The memory layouts are the wire format. One entry per site follows the header.
+// The memory layouts are the wire format. The plan and one entry per site follow the header.
 struct RecordHeader {
   tacit_batch batch;
   std::int32_t steps;
   std::uint8_t admits_sites, has_unequal_ranks, splits, reserved;
 };
 
+struct RecordPlan {
+  double bits;  // 0 if there is no plan
+  std::int32_t period;
+  std::uint16_t overlaps, scatters;
+};
+
 struct RecordEntry {
   SiteState state;
   std::int32_t parts;
 };
+
+RecordPlan serialize_plan(const std::optional<RoundPlan>& plan) {
+  if (!plan) return {};
+  return {plan->message.bits, static_cast<std::int32_t>(plan->period),
+          static_cast<std::uint16_t>(plan->message.overlaps),
+          static_cast<std::uint16_t>(plan->message.scatters)};
+}
+
+std::optional<RoundPlan> parse_plan(const RecordPlan& plan) {
+  if (plan.bits == 0) return std::nullopt;
+  const bool is_valid = plan.bits > 0 && plan.bits <= codec::sparse::max_bits && plan.period > 0;
+  if (!is_valid) fail("the coordinator has sent an invalid plan");
+  return RoundPlan{plan.period, {plan.bits, plan.overlaps != 0, plan.scatters != 0}};
+}
 
 }  // namespace
 
@@ -87,14 +108,15 @@ std::vector<std::byte> StepRecord::serialize() const {
   append_message(bytes, {},
                  RecordHeader{batch, steps, static_cast<std::uint8_t>(admits_sites),
                               static_cast<std::uint8_t>(has_unequal_ranks),
-                              static_cast<std::uint8_t>(partition.splits), 0});
+                              static_cast<std::uint8_t>(partition.splits), 0},
+                 serialize_plan(plan));
   for (std::size_t rank = 0; rank < states.size(); ++rank)
     append_message(bytes, {}, RecordEntry{states[rank], partition.parts[rank]});
   return bytes;
 }
 
 std::size_t StepRecord::serialized_size(int sites) {
-  return sizeof(RecordHeader) + static_cast<std::size_t>(sites) * sizeof(RecordEntry);
+  return sizeof(RecordHeader) + sizeof(RecordPlan) + static_cast<std::size_t>(sites) * sizeof(RecordEntry);
 }
 
 StepRecord StepRecord::parse(std::span<const std::byte> bytes, int sites) {
@@ -106,7 +128,8 @@ StepRecord StepRecord::parse(std::span<const std::byte> bytes, int sites) {
                     .has_unequal_ranks = header.has_unequal_ranks != 0,
                     .batch = header.batch,
                     .partition = {header.splits != 0, {}},
-                    .states = {}};
+                    .states = {},
+                    .plan = parse_plan(take_value<RecordPlan>(bytes))};
   long total = 0;
   while (is_valid && !bytes.empty()) {
     const auto [state, parts] = take_value<RecordEntry>(bytes);

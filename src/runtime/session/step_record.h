@@ -7,6 +7,7 @@
 #include <span>
 #include <vector>
 
+#include "algorithms/schedule/schedule.h"
 #include "tacit/tacit.h"
 
 namespace tacit {
@@ -49,7 +50,8 @@ struct StepRecord {
   bool has_unequal_ranks = false;
   tacit_batch batch = StepReport().batch;  // the coordinator's
   Partition partition;
-  std::vector<SiteState> states;  // by rank
+  std::vector<SiteState> states;                 // by rank
+  std::optional<RoundPlan> plan = std::nullopt;  // of `auto`
 
   // Returns the lowest rank with that state.
   [[nodiscard]] std::optional<int> find(SiteState state) const;

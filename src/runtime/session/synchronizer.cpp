@@ -146,6 +146,7 @@ void Synchronizer::submit_report(const StepReport& report) {
 }
 
 void Synchronizer::exchange_records() {
+  records_->propose(node_.proposed_plan());
   records_->advance(step_, node_.delay());
   has_posted_ = true;
   if (!records_->is_due(step_)) apply_record();
@@ -156,6 +157,7 @@ void Synchronizer::apply_record() {
   const auto rank = static_cast<std::size_t>(engine_.rank());
   if (record.states[rank] == SiteState::left) return leave();
   if (record.find(SiteState::left)) run_.backend.await_membership_change(forever_s);
+  if (record.plan) node_.follow(step_, *record.plan);
   if (record.divides_batch()) node_.set_batch_size(std::max(1, record.partition.parts[rank]));
   // An average delivers the last steps of the sites that stop, and leaves no round for a join to abort.
   const bool has_last_steps = record.find(SiteState::leaving) || !record.find(SiteState::training);

@@ -50,8 +50,8 @@ class AutoState final : public ScheduleState {
     if (has_sites_ && nodes_ == 1) return SyncAction::exact;
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
-    next_round_ = step + plan_.period;
-    return plan_.message.overlaps ? SyncAction::parameters : SyncAction::blocking;
+    next_round_ = step + period();
+    return message_plan().overlaps ? SyncAction::parameters : SyncAction::blocking;
   }
 
   bool wants_probe() const override { return wants_probe_ && nodes_ > 1; }
@@ -86,6 +86,9 @@ class AutoState final : public ScheduleState {
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !replay_.empty()) return;
+    const bool shares_link = times.joining_bytes_per_s > 0;
+    // Rounds of the previous plan must not count as a successful trial of a higher rate.
+    if (active_plan() != plan_ && !shares_link) return;
     const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
     link_.latency_s = std::min(link_.latency_s, transfer_s);
     // A transfer that is lost in the latency shows only that the link is at least that fast.
@@ -94,7 +97,6 @@ class AutoState final : public ScheduleState {
     double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
     if (transfer_s < link_.latency_s + times.jitter_s)
       s_per_byte = std::min(s_per_byte, estimate_.s_per_byte());
-    const bool shares_link = times.joining_bytes_per_s > 0;
     const bool is_faster = !shares_link && estimate_.observe(s_per_byte);
     step_s_.add(times.step_s);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
@@ -117,9 +119,14 @@ class AutoState final : public ScheduleState {
     return is_synchronous() && !wants_probe() && replay_.empty() && !has_sites_;
   }
   Forecast forecast() const override { return forecast_; }
-  long period() const override { return plan_.period; }
-  long in_flight_steps(long /*delay*/) const override { return plan_.period; }
-  MessagePlan message_plan() const override { return plan_.message; }
+  long period() const override { return active_plan().period; }
+  long in_flight_steps(long /*delay*/) const override { return period(); }
+  MessagePlan message_plan() const override { return active_plan().message; }
+  std::optional<RoundPlan> proposed_plan() const override {
+    if (is_synchronous() || !replay_.empty()) return std::nullopt;
+    return plan_;
+  }
+  void follow(const RoundPlan& plan) override { announced_ = plan; }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
 
   void serialize(Archive& base) override {
@@ -143,11 +150,12 @@ class AutoState final : public ScheduleState {
   }
 
  private:
+  [[nodiscard]] RoundPlan active_plan() const { return announced_.value_or(plan_); }
   [[nodiscard]] bool is_synchronous() const { return plan_.message.bits == 0; }
   [[nodiscard]] RoundPlanner planner() const { return {limits_, link_}; }
   // A measurement arrives two rounds late, when the plan may have another size.
   [[nodiscard]] MessagePlan measured_message(double bytes) const {
-    MessagePlan message = plan_.message;
+    MessagePlan message = message_plan();
     message.bits = 8 * bytes / link_.elements;
     if (message.scatters) message.bits *= message.overlaps ? nodes_ / 2.0 : nodes_;
     return message;
@@ -184,7 +192,8 @@ class AutoState final : public ScheduleState {
   const int nodes_;
   const long first_step_;
   const bool has_sites_;
-  RoundPlan plan_;
+  RoundPlan plan_;                      // the latest choice
+  std::optional<RoundPlan> announced_;  // between sites
   long next_round_ = 0;
   bool wants_probe_;
   bool may_average_gradients_;

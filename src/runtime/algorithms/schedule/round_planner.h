@@ -24,14 +24,6 @@ struct StepModel {
   double staleness, compression;  // the squared ratio is staleness + compression / bits
 };
 
-struct RoundPlan {
-  long period = 1;
-  MessagePlan message;  // of zero bits if gradients are averaged
-
-  // Returns the steps from sending an update until it is applied.
-  [[nodiscard]] long delay() const { return message.overlaps ? (message.scatters ? 2 : 1) * period : 0; }
-};
-
 struct PlanLimits {
   double sensitivity;      // see StepModel
   double max_bytes_per_s;  // sent by each node

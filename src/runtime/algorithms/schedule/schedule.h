@@ -70,6 +70,16 @@ struct MessagePlan {
   bool operator==(const MessagePlan&) const = default;
 };
 
+// The decisions of a schedule that `adapts_to_link`.
+struct RoundPlan {
+  long period = 1;
+  MessagePlan message;  // of zero bits if gradients are averaged
+
+  // Returns the steps from sending an update until it is applied.
+  [[nodiscard]] long delay() const { return message.overlaps ? (message.scatters ? 2 : 1) * period : 0; }
+  bool operator==(const RoundPlan&) const = default;
+};
+
 // Statistics from a global average, bitwise identical on all nodes.
 struct AverageStats {
   long step;
@@ -114,6 +124,10 @@ class ScheduleState {
   // `adapts_to_link`.
   virtual void on_wait_fraction(double /*wait_fraction*/) {}
   [[nodiscard]] virtual MessagePlan message_plan() const { return {}; }
+  // Returns the plan for the coordinator of sites to announce, once the schedule has measured the link.
+  [[nodiscard]] virtual std::optional<RoundPlan> proposed_plan() const { return std::nullopt; }
+  // Uses an announced plan from the next step on, until the next announcement.
+  virtual void follow(const RoundPlan& /*plan*/) {}
   [[nodiscard]] virtual Forecast forecast() const { return {}; }
   // Returns true only if the next call of `at` will return SyncAction::gradients.
   [[nodiscard]] virtual bool averages_next_gradient() const { return false; }

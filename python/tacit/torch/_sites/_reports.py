@@ -92,18 +92,13 @@ class Reports:
         return any(may_follow(site.report) for site in status.others)
 
     def agreed_value(self, status: Status) -> Any:
-        """Return the coordinator's value for the latest call, or else that of the lowest rank.
-
-        It replaces this site's own, which a slower site may read after the coordinator has failed.
-        """
+        """Return the coordinator's value for the latest call, or else that of the lowest rank."""
         own = self.own.proposals[-1]
         values = {status.rank: own.value}
         for site in status.others:
             for proposal in filter(own.matches, site.report.proposals):
                 values[site.rank] = proposal.value
-        value = values.get(status.coordinator, values[min(values)])
-        self.own.proposals[-1] = own._replace(value=value)
-        return json.loads(value)
+        return json.loads(values.get(status.coordinator, values[min(values)]))
 
     def reference(self, status: Status) -> Reference | None:
         """Return the site that has followed the job's schedule longest, unless it is this one."""

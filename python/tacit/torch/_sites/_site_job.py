@@ -152,12 +152,8 @@ class SiteJob(Job):
     def agree(self, name: str, value: Any) -> Any:
         if self._reports.own.state == State.FINISHED or self._connection.is_closed:
             return value
-        self._reports.propose(name, value)
-        self._wait_while(lambda status: self._reports.awaits_proposals(status, self._batch is None))
-        agreed = self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
-        with self._using_session():
-            self._monitor.refresh(self.session, force=True)
-        return agreed
+        # If the coordinator fails in the first exchange, only some sites may receive its value.
+        return self._exchange_value(name, self._exchange_value(name, value))
 
     def stats(self) -> dict[str, float]:
         if self._names and self.session.active and not self._lock.locked():
@@ -296,6 +292,11 @@ class SiteJob(Job):
     def _take_empty_step(self) -> None:
         if self.session.begin_step(self._script.replica.lr, valid=False):
             self.session.end_step()
+
+    def _exchange_value(self, name: str, value: Any) -> Any:
+        self._reports.propose(name, value)
+        self._wait_while(lambda status: self._reports.awaits_proposals(status, self._batch is None))
+        return self._reproduce("agree", lambda: self._reports.agreed_value(self._monitor.status))
 
     def _wait_while(self, is_pending: Callable[[Status], bool]) -> None:
         """Wait for the other sites' reports. The model may hold any weights meanwhile."""

@@ -42,11 +42,11 @@ class Epoch(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """The argument of one call of `agree`."""
+    """A site's value in one of the two exchanges of `agree`."""
 
     step: int
     name: str
-    ordinal: int  # among the calls with that step and name
+    ordinal: int  # among the exchanges with that step and name
     value: str  # as text, because a report cannot hold NaN
 
     def matches(self, other: "Proposal") -> bool:

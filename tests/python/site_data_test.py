@@ -81,6 +81,13 @@ def lone_site(model, optimizer, batch_size=4, **options):
     return tacit.torch.Site(model, optimizer, batch_size=batch_size, port=free_port(), **options)
 
 
+def test_a_batch_function_with_arguments_is_an_error():
+    with lone_site(*make_script()) as site:
+        get_batch = site.shard(lambda split="train": torch.zeros(4, 1))
+        with pytest.raises(tacit.ConfigError, match="takes no arguments"):
+            get_batch("validation")
+
+
 def test_a_lone_site_draws_the_same_numbers_as_the_script():
     def train(is_site):
         torch.manual_seed(1)

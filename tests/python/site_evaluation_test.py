@@ -145,6 +145,23 @@ def test_a_site_fails_while_another_waits_in_agree(cluster, method):
 
 
 @pytest.mark.full
+def test_sites_agree_although_the_coordinator_has_reached_only_one_of_them(cluster):
+    cluster.options |= {"count": 3, "heartbeat_timeout_s": 6}
+    first = add(cluster, "a")
+    successor = add(cluster, "b")
+    await_steps(successor, 2)
+    third = add(cluster, "c")
+    enter_agree(third)
+    enter_agree(successor)
+    successor.is_cut_off = True
+    enter_agree(first)
+    first.kill()
+    cluster.reset(successor)
+    successor.is_cut_off = False
+    assert len({result["agreed"] for result in finish(cluster, successor, third)}) == 1
+
+
+@pytest.mark.full
 def test_a_site_is_dropped_while_it_waits_in_agree(cluster):
     first, second = (add(cluster, name, count=2) for name in "ab")
     enter_agree(second)
@@ -188,3 +205,46 @@ def test_a_joining_site_may_call_agree_before_its_first_step(cluster):
     await_steps(second, 2)
     (cluster.directory / "stop").touch()
     assert len(set(cluster.results([first, second], 60))) == 1
+
+
+def train_with_patience(directory, **options):
+    """Train in epochs of 20 steps, with a metric that improves only after a whole one.
+
+    Return each epoch's steps and `catching_up`, and the lowest learning rate.
+    """
+    directory = pathlib.Path(directory)
+    (directory / "0.pid").write_text(str(os.getpid()))
+    model = torch.nn.Linear(1, 64)
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
+    site = tacit.torch.Site(model, optimizer, batch_size=BATCH_SIZE, scheduler=scheduler, **options)
+    loader = site.shard(torch.utils.data.DataLoader(torch.randn(20 * BATCH_SIZE, 1), BATCH_SIZE))
+    epochs = []
+    lrs = []
+    while not (site.finished or directory.with_name("stop").exists()):
+        steps = 0
+        for batch in loader:
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            time.sleep(0.01)
+            optimizer.step()
+            steps += 1
+        scheduler.step(1 / (1 + site.step // 20))
+        epochs.append((steps, site.catching_up))
+        lrs.append(optimizer.param_groups[0]["lr"])
+        print(f"an epoch ended at step {site.step % 20} of 20", flush=True)
+    site.end()
+    return epochs, min(lrs)
+
+
+def test_the_epochs_that_a_late_site_has_missed_are_no_plateau(cluster):
+    program = "site_evaluation_test.train_with_patience"
+    first = cluster.add("a", program=program)
+    await_output(first, "at step 0 of", 6)
+    second = cluster.add("b", program=program)
+    await_output(second, "at step 0 of", 5)
+    (cluster.directory / "stop").touch()
+    _, (epochs, lowest_lr) = cluster.results([first, second], 60)
+    assert epochs[:6] == 6 * [[1, True]]
+    assert epochs[-2] == [20, False]
+    assert lowest_lr == 0.01

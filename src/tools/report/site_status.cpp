@@ -67,8 +67,12 @@ std::string diagnose_failed_dial(const ordered_json& to, const std::string& via)
   const auto target = to.at("name").get<std::string>();
   if (!via.empty())
     return fmt::format("They communicate through {}; restart it or {}, whichever has failed.", via, target);
-  if (number(to, "/silent_s") > max_silence_s)
-    return fmt::format("If {} has failed, restart it; otherwise check the network.", target);
+  if (number(to, "/silent_s") > max_silence_s) {
+    return fmt::format(
+        "If {} has failed, restart it from its checkpoint or with this job's TACIT_JOB_NAME; otherwise check "
+        "the network.",
+        target);
+  }
   return fmt::format(
       "Neither can dial the other, and no site forwards between them yet. Allow inbound TCP to that port on "
       "{}, "

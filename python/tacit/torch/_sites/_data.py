@@ -1,6 +1,7 @@
 """Decides how a script's data is divided among the sites."""
 
 import contextlib
+import functools
 import gc
 import itertools
 import math
@@ -124,7 +125,8 @@ class Data:
         if isinstance(data, Iterable):
             self.shard_loader(data, Framework(self._accumulation_steps))
             return data
-        return self._shard_iterator(data() for _ in itertools.count()).__next__
+        batches = self._shard_iterator(data() for _ in itertools.count())
+        return functools.partial(_next_batch, batches)
 
     def shard_loader(self, loader: Any, framework: Framework) -> bool:
         """Change a loader in place until `remove`. Return False if it needs no change."""
@@ -416,6 +418,16 @@ class Data:
                 "set TACIT_BATCH=grow"
             )
         self._why_not = ""
+
+
+def _next_batch(batches: Iterator[Any], /, *arguments: Any, **keywords: Any) -> Any:
+    if arguments or keywords:
+        raise ConfigError(
+            "a sharded batch function takes no arguments; use "
+            "site.shard(lambda: get_batch(...)), or site.shard(get_batch(i) for i in ...) in "
+            "each epoch"
+        )
+    return next(batches)
 
 
 def _check_type(data: Any) -> None:

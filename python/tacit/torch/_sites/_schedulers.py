@@ -125,10 +125,14 @@ class AgreedPlateau:
     It replaces the scheduler's class, because `state_dict` would include a replaced method.
     """
 
-    def __init__(self, scheduler: Any, agree: Callable[[Any, str], Any]) -> None:
+    def __init__(
+        self, scheduler: Any, agree: Callable[[Any, str], Any], is_catching_up: Callable[[], bool]
+    ) -> None:
         self._scheduler, self._class = scheduler, type(scheduler)
 
         def step(own: Any, *args: Any, **kwargs: Any) -> None:
+            if is_catching_up():  # such short epochs would look like a plateau
+                return
             self._class.step(own, *args, **kwargs)
             own.best, own.num_bad_epochs, own.cooldown_counter, lr = agree(
                 [own.best, own.num_bad_epochs, own.cooldown_counter, largest_lr(own.optimizer)],

@@ -222,6 +222,14 @@ class Site:
         return self._driver.is_finished
 
     @property
+    def catching_up(self) -> bool:
+        """Whether the script is in an epoch that the job has completed without this site.
+
+        Such an epoch has only one step, so it should not count towards early stopping.
+        """
+        return self._data.is_outdated
+
+    @property
     def sites(self) -> tuple[str, ...]:
         """The names of the job's current sites."""
         return self._driver.progress.sites
@@ -296,7 +304,12 @@ class Site:
         if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
             raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
         if self.finished and not self._launch.is_divided and len(self.sites) > 1 and self.rank == 0:
-            inform(f"the job has finished with one model, and each site now keeps its own {name}")
+            inform(f"all sites have the final model, so agree() now returns this site's {name}")
+        elif self.catching_up and self.rank == 0:
+            warn(
+                "the other sites have completed this epoch already, so agree() returns this "
+                f"site's own {name}; skip such decisions while site.catching_up is true"
+            )
         with self._communicating():
             if self._launch.is_divided:
                 return cast(_Value, self._launch.world.broadcast(value))
@@ -499,7 +512,10 @@ class Site:
                 one.register_step_pre_hook(once_per_step(self._before_later_step))
                 for one in replica.optimizers[1:]
             ]
-        self._hooks += [AgreedPlateau(one, self.agree) for one in self._schedulers.on_plateau]
+        self._hooks += [
+            AgreedPlateau(one, self.agree, lambda: self.catching_up)
+            for one in self._schedulers.on_plateau
+        ]
         self._fingerprint = _Fingerprint(None if self.session else self._driver.reports.own.batches)
         self._hooks += [
             replica.optimizers[-1].register_step_post_hook(once_per_step(self._after_step)),

@@ -85,10 +85,10 @@ def summarize(stats: Mapping[str, float]) -> list[str]:
     ]
     if "estimated_speedup" in stats:
         lines.append(
-            f"estimated: the job reached its loss {stats['estimated_speedup']:.1f} times as fast "
-            "as its fastest site would alone, assuming that it would still compute "
-            f"{_rounded(stats['site_samples_per_s'])} samples/s. Whole batches and unshared "
-            "hardware are often faster, so also time the script alone"
+            f"estimated: a typical model reaches its loss {stats['estimated_speedup']:.1f} times "
+            "as fast this way as on the fastest site alone, at "
+            f"{_rounded(stats['site_samples_per_s'])} samples/s. Whole batches are often faster, "
+            "and some models need more steps, so compare the time and the loss with the script's"
         )
     return lines
 

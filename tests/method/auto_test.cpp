@@ -144,7 +144,7 @@ TEST(Auto, WaitsForEachChangeToBeAnnouncedBetweenSites) {
     EXPECT_EQ(state->message_plan(), announced.message);
     const RoundPlan proposed = state->proposed_plan().value();
     EXPECT_GT(proposed.message.bits, announced.message.bits);
-    EXPECT_LT(proposed.message.bits, 1.3 * announced.message.bits);
+    EXPECT_LT(proposed.message.bits, 2.5 * announced.message.bits) << "the rate doubles at most once";
     announced = proposed;
   }
 }

@@ -97,6 +97,15 @@ def test_sites_learn_through_failures_reproducibly(tmp_path, method):
     assert simulate(tmp_path / "c", method, backend)[1] == model
 
 
+def test_sites_change_their_plan_only_with_a_later_record(tmp_path):
+    def first_change(backend):
+        records, _ = simulate(tmp_path, "auto", backend, "quadratic(dim=10000)")
+        return [record["step"] for record in records if record["type"] == "period"][1]
+
+    two_records = 10  # steps of 100 ms
+    assert 0 < first_change("sites=[1]") - first_change("sites=[]") <= two_records
+
+
 @pytest.mark.parametrize(("gbit_per_s", "recommends"), [(100, True), (0.001, False)])
 def test_sites_with_costly_rounds_recommend_ddp_on_a_fast_link(tmp_path, gbit_per_s, recommends):
     backend = f"sim(nodes=3, sites=[1], step_ms=100, gbit_per_s={gbit_per_s}, copy_gb_per_s=0.01)"

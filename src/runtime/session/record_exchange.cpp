@@ -103,7 +103,7 @@ void RecordExchange::decide(long step, long delay) {
   std::ranges::transform(reports_, next_.states.begin(), &StepReport::state);
   next_.admits_sites = backend_.has_deferred_joins();
   next_.plan = proposed_plan_;
-  if (next_.plan) delay = std::max(delay, next_.plan->period);
+  if (next_.plan) delay = std::max(current_.plan.value_or(*next_.plan).period, next_.plan->period);
   // A few quick steps, such as empty ones, must not postpone the next join or departure for long.
   const double max_steps = std::min(2.0 * current_.steps, max_record_steps);
   // One of the last two records may have included an evaluation, or a long round.

@@ -9,7 +9,7 @@ from ..._errors import warn
 from ._random import Order
 from ._status import Peer, Proposal, Reference, Report, State, Status
 
-_KEPT_PROPOSALS = 6
+_KEPT_PROPOSALS = 12  # two for each call of `agree`
 _MAX_COMMON_BATCHES = 3
 
 

@@ -131,9 +131,8 @@ class AgreedPlateau:
         self._scheduler, self._class = scheduler, type(scheduler)
 
         def step(own: Any, *args: Any, **kwargs: Any) -> None:
-            if is_catching_up():  # such short epochs would look like a plateau
-                return
-            self._class.step(own, *args, **kwargs)
+            if not is_catching_up():  # such short epochs would look like a plateau
+                self._class.step(own, *args, **kwargs)
             own.best, own.num_bad_epochs, own.cooldown_counter, lr = agree(
                 [own.best, own.num_bad_epochs, own.cooldown_counter, largest_lr(own.optimizer)],
                 "plateau",

@@ -225,9 +225,10 @@ class Site:
     def catching_up(self) -> bool:
         """Whether the script is in an epoch that the job has completed without this site.
 
-        Such an epoch has only one step, so it should not count towards early stopping.
+        Such an epoch is cut short, so it should not count towards early stopping. It is always
+        false with the Trainer's and Lightning's callbacks, which skip missed steps themselves.
         """
-        return self._data.is_outdated
+        return self._data.is_outdated and not self.finished
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -307,13 +308,11 @@ class Site:
             inform(f"all sites have the final model, so agree() now returns this site's {name}")
         elif self.catching_up and self.rank == 0:
             warn(
-                "the other sites have completed this epoch already, so agree() returns this "
-                f"site's own {name}; skip such decisions while site.catching_up is true"
+                "this site has cut an epoch short to catch up with the job; if the script stops "
+                "early or lowers its learning rate on a plateau, it should not count epochs in "
+                "which site.catching_up is true"
             )
-        with self._communicating():
-            if self._launch.is_divided:
-                return cast(_Value, self._launch.world.broadcast(value))
-            return cast(_Value, self._driver.agree(name, value))
+        return self._agree(value, name)
 
     def stats(self) -> dict[str, float]:
         """Return the job's throughput and plan, each site's share, and this site's costs.
@@ -513,7 +512,7 @@ class Site:
                 for one in replica.optimizers[1:]
             ]
         self._hooks += [
-            AgreedPlateau(one, self.agree, lambda: self.catching_up)
+            AgreedPlateau(one, self._agree, lambda: self.catching_up)
             for one in self._schedulers.on_plateau
         ]
         self._fingerprint = _Fingerprint(None if self.session else self._driver.reports.own.batches)
@@ -548,6 +547,12 @@ class Site:
         self._shared_samples = None
         with self._communicating():
             self._driver.load_own_model(timeout_s)
+
+    def _agree(self, value: _Value, name: str) -> _Value:
+        with self._communicating():
+            if self._launch.is_divided:
+                return cast(_Value, self._launch.world.broadcast(value))
+            return cast(_Value, self._driver.agree(name, value))
 
     def _check_stepped(self) -> None:
         if (

@@ -86,9 +86,6 @@ class AutoState final : public ScheduleState {
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !replay_.empty()) return;
-    const bool shares_link = times.joining_bytes_per_s > 0;
-    // Rounds of the previous plan must not count as a successful trial of a higher rate.
-    if (active_plan() != plan_ && !shares_link) return;
     const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
     link_.latency_s = std::min(link_.latency_s, transfer_s);
     // A transfer that is lost in the latency shows only that the link is at least that fast.
@@ -97,6 +94,9 @@ class AutoState final : public ScheduleState {
     double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
     if (transfer_s < link_.latency_s + times.jitter_s)
       s_per_byte = std::min(s_per_byte, estimate_.s_per_byte());
+    const bool shares_link = times.joining_bytes_per_s > 0;
+    // Rounds of the previous plan must not count as a successful trial of a higher rate.
+    if (active_plan() != plan_) estimate_.postpone_increase();
     const bool is_faster = !shares_link && estimate_.observe(s_per_byte);
     step_s_.add(times.step_s);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
@@ -129,6 +129,7 @@ class AutoState final : public ScheduleState {
   void follow(const RoundPlan& plan) override { announced_ = plan; }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
 
+  // Omits the announcement, so that sites continue with the latest choice after a membership change.
   void serialize(Archive& base) override {
     PrefixedArchive archive(base, "auto.");
     archive.scalar("period", plan_.period);

@@ -197,6 +197,20 @@ def test_a_finished_site_waits_for_one_that_evaluates(cluster):
     assert cluster.results([first, second], 60) == [20, 20]
 
 
+@pytest.mark.full
+def test_a_finished_site_keeps_its_model_if_the_job_ends_during_a_partition(cluster):
+    program = "site_evaluation_test.train_whole_batches"
+    first = cluster.add("a", program=program, last_step=10**6)
+    await_steps(first, 1)
+    second = cluster.add("b", program=program, last_step=0)
+    await_steps(first, 2)
+    second.is_cut_off = True
+    (cluster.directory / "stop").touch()
+    cluster.results([first, second], 90)
+    assert "not a majority" in second.output
+    assert "its model may be older" in second.output
+
+
 def test_a_joining_site_may_call_agree_before_its_first_step(cluster):
     program = "site_evaluation_test.train_whole_batches"
     first = cluster.add("a", program=program, last_step=10**6)

@@ -146,6 +146,9 @@ def inject_faults(directory, seed, count, method="auto"):
                 # Its own model includes a lookahead, which can overshoot for one round.
                 own_loss = statistics.median(event["loss"] for event in site.recent("loss")[-3:])
                 assert checkpoint_loss(site) < 0.4 and own_loss < 0.4, cluster.describe()
+        # Rounds may resume before the last fault drops a site, which would miss the final model.
+        time.sleep(3 * cluster.options["heartbeat_timeout_s"])
+        cluster.await_training(*sites)
         cluster.finish(*sites)
         return {
             **counts,

@@ -10,6 +10,7 @@ from ._preemption import EXIT_CODE
 from ._reports import Reports
 from ._status import State, Status
 
+FINAL_REJOIN_S = 30  # a site that loses its job while it is finishing looks for it this long
 _STATUS_INTERVAL_S = 0.25
 _QUIET_PAUSE_S = 2
 _QUIET_WAIT_S = 10  # for a site that is merely busy
@@ -22,6 +23,10 @@ class Abort(BaseException):
 
     def __init__(self, error: Error) -> None:
         self.error = error
+
+
+class CutOff(Abort):
+    """Ends the wait of a finishing site, because the others may have finished without it."""
 
 
 class Monitor:
@@ -100,6 +105,9 @@ class Monitor:
             raise SystemExit(EXIT_CODE)
         if self._script.launch.is_divided:
             self._check_launch()
+        elif self._reports.own.state == State.FINISHED and not self.status.has_quorum:
+            if time.monotonic() > self._unobstructed_s + FINAL_REJOIN_S:
+                raise CutOff(PeerLostError(obstacle))
         self._explain(obstacle)
         timeout_s = self._script.options.timeout_s
         if self.idle_s <= timeout_s:

@@ -15,7 +15,7 @@ from ._batches import Batch, Portion, Turn
 from ._connection import Connection
 from ._job import Job, Progress, Result, Script
 from ._model import SiteModel
-from ._monitor import Abort, Monitor
+from ._monitor import FINAL_REJOIN_S, Abort, CutOff, Monitor
 from ._options import reject_options
 from ._preemption import EXIT_CODE
 from ._random import Order
@@ -24,7 +24,6 @@ from ._stats import Statistics, summarize
 from ._status import Reference, Schedule, State, Status
 
 _POLL_S = 0.02  # while the script waits for another site's report
-_FINAL_REJOIN_S = 30  # a site that was dropped while it was finishing looks for its job this long
 _DROPPED = (PeerLostError, TimeoutError)
 
 
@@ -346,14 +345,17 @@ class SiteJob(Job):
                 return self._model.keep_shared(self._step)
             except _DROPPED as error:
                 warn(f"this site has been dropped and will rejoin: {error}")
+            except CutOff:
+                break
             try:
-                self._connection.connect(self._step, _FINAL_REJOIN_S)
+                self._connection.connect(self._step, FINAL_REJOIN_S)
             except (Error, Abort):
-                warn(
-                    "this site lost its connection while the job was ending, so its model may be "
-                    "older than the other sites'"
-                )
-                return self._model.reset()
+                break
+        warn(
+            "this site lost its connection while the job was ending, so its model may be older "
+            "than the other sites'"
+        )
+        self._model.reset()
 
 
 def _check_options(script: Script) -> None:

@@ -639,3 +639,18 @@ def test_an_invalid_job_name_is_an_error():
     model, optimizer, _ = regression()
     with pytest.raises(tacit.ConfigError, match="job_name must consist of"):
         tacit.torch.Site(model, optimizer, batch_size=8, port=free_port(), job_name="my run")
+
+
+def test_a_joining_site_waits_for_the_only_source_to_return_from_a_preemption(cluster):
+    first = cluster.add("a", save_every=10)
+    wait_until((first.directory / "checkpoint.pt").exists, 60, cluster.describe)
+    second = cluster.add("b", start=False)
+    second.bytes_per_s = 4000
+    second.start()
+    wait_until(lambda: "downloading the job's model" in second.output, 60, cluster.describe)
+    first.send_signal(signal.SIGTERM)
+    first.result()
+    second.bytes_per_s = None
+    first.start()
+    cluster.await_training(first, second)
+    cluster.finish(first, second)

@@ -228,6 +228,8 @@ void ExternalLoop::run_synchronizer() {
       case Synchronizer::Need::nothing:
         record_.model_step = run_.node()->model_step();
         if (!run_.progress.is_out_of_data()) run_.progress.set_step(synchronizer().step());
+        // The job is not over if its last site leaves, so joining sites must keep looking for it.
+        if (report_ && report_->state == SiteState::leaving) run_.transfers.take_uploads().clear();
         return run_.finish();
     }
   }

@@ -116,7 +116,7 @@ def test_two_sites_reach_the_loss_of_the_unmodified_script(cluster):
         "4 of each step's 8 samples",
         "measured: ",
         "estimated: ",
-        "assuming that it would still compute",
+        "as on the fastest site alone",
     ):
         assert text in sites[0].output
 

@@ -1,0 +1,32 @@
+"""The settings of the validation suite.
+
+They are chosen from synchronous runs alone. Do not tune `auto` on these workloads.
+"""
+
+from typing import NamedTuple
+
+RATIO = 30
+SITES = (2, 4, 8)
+SEEDS = (0, 1, 2)
+PRETRAINED = "google/bert_uncased_L-2_H-128_A-2"
+
+
+class Workload(NamedTuple):
+    description: str
+    batch: int
+    steps: int
+    lrs: tuple[float, ...]  # the best one for synchronous training is used
+    step_s: float = 0.1  # of a site, padded so that eight sites can share two cores
+    has_batch_norm: bool = False  # DDP's result then depends on the number of ranks
+
+
+WORKLOADS = {
+    "vit": Workload("ViT, AdamW", 64, 600, (0.001, 0.002, 0.004)),
+    "resnet": Workload(
+        "ResNet with batch norm, SGD", 64, 600, (0.05, 0.1, 0.2), has_batch_norm=True
+    ),
+    "diffusion": Workload("Diffusion U-Net, Adam", 32, 600, (0.003, 0.006, 0.012)),
+    "lora": Workload("BERT-Tiny with LoRA, AdamW", 16, 400, (0.003, 0.006, 0.012), step_s=0.12),
+    "gru": Workload("GRU, RMSprop without momentum", 32, 600, (0.003, 0.006, 0.012)),
+    "long": Workload("MLP language model, AdamW", 64, 10_000, (0.002, 0.004, 0.008), step_s=0.04),
+}

@@ -23,10 +23,10 @@ class Workload(NamedTuple):
 WORKLOADS = {
     "vit": Workload("ViT, AdamW", 64, 600, (0.001, 0.002, 0.004)),
     "resnet": Workload(
-        "ResNet with batch norm, SGD", 64, 600, (0.05, 0.1, 0.2), has_batch_norm=True
+        "ResNet with batch norm, SGD", 64, 600, (0.1, 0.2, 0.4), has_batch_norm=True
     ),
-    "diffusion": Workload("Diffusion U-Net, Adam", 32, 600, (0.003, 0.006, 0.012)),
+    "diffusion": Workload("Diffusion U-Net, Adam", 32, 600, (0.006, 0.012, 0.024)),
     "lora": Workload("BERT-Tiny with LoRA, AdamW", 16, 400, (0.003, 0.006, 0.012), step_s=0.12),
-    "gru": Workload("GRU, RMSprop without momentum", 32, 600, (0.003, 0.006, 0.012)),
-    "long": Workload("MLP language model, AdamW", 64, 10_000, (0.002, 0.004, 0.008), step_s=0.04),
+    "gru": Workload("GRU, RMSprop without momentum", 32, 600, (0.006, 0.012, 0.024)),
+    "long": Workload("MLP language model, AdamW", 64, 10_000, (0.004, 0.008, 0.016), step_s=0.04),
 }

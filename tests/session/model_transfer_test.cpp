@@ -4,6 +4,7 @@
 
 #include "base/key.h"
 #include "error_of.h"
+#include "optimizers/optimizers.h"
 
 namespace tacit {
 namespace {
@@ -106,10 +107,16 @@ class ModelTransfer : public testing::Test {
   }
 
   void join(LoggedModel& model, std::uint64_t settings_hash = 0) {
-    ModelDownload download({&model.state, settings_hash, [this] { return now(); }});
-    const auto connect = [this] {
+    join(
+        model.state, [this] { return &sites[source].state; }, settings_hash);
+  }
+
+  void join(SharedState& state, const std::function<SharedState*()>& find_source,
+            std::uint64_t settings_hash = 0) {
+    ModelDownload download({&state, settings_hash, [this] { return now(); }});
+    const auto connect = [&] {
       link = std::make_shared<Link>();
-      upload.emplace(TransferSite{&sites[source].state, 0, [this] { return now(); }},
+      upload.emplace(TransferSite{find_source(), 0, [this] { return now(); }},
                      std::make_unique<End>(*this, true));
       return std::make_unique<End>(*this, false);
     };
@@ -150,6 +157,31 @@ TEST_F(ModelTransfer, CatchesUpWhileRoundsContinue) {
   EXPECT_LT(downloaded, LoggedModel::bytes + 0.75 * static_cast<double>(rounds) * round_bytes);
   EXPECT_LT(uploaded, 0.01 * LoggedModel::bytes);
   EXPECT_NEAR(upload->bytes_per_s().value(), bytes_per_s / 4, bytes_per_s / 40);
+}
+
+TEST_F(ModelTransfer, KeepsItsChunksThroughARoundWithOuterMomentum) {
+  const Method method = make_method(parse_recipe("schedule = 'every(100)'\nouter = 'nesterov'"));
+  Layout layout;
+  layout.add("x", 1, LoggedModel::size - 64);  // a 128th of the state is an odd number of elements
+  AveragedState recorder(sites[1], method, layout, 0);
+  AveragedState running(sites[0], method, layout, 0);
+  AveragedState joining(fresh, method, layout, 0);
+  const auto average = [&] {
+    std::vector<float> mean = LoggedModel::random_values(100 + ++rounds);
+    const std::uint64_t before = recorder.log.version().id;
+    recorder.record({}, {mean.data(), layout.size()}, 1, static_cast<long long>(rounds));
+    ByteView round = *recorder.log.since(before).value().front().bytes;
+    running.replay(round, {});
+  };
+  trains = false;
+  average();
+  on_delivery = [&](const Bytes& /*message*/) {
+    if (rounds == 1 && downloaded > 0.7 * LoggedModel::bytes) average();
+  };
+  join(joining, [&] { return &running; });
+  EXPECT_EQ(rounds, 2U);
+  EXPECT_TRUE(std::equal(fresh.values.data(), &fresh.values[layout.size()], sites[0].values.data()));
+  EXPECT_LT(downloaded, 3.02 * LoggedModel::bytes) << "the anchor, the momentum and one mean";
 }
 
 TEST_F(ModelTransfer, ARecentCheckpointNeedsOnlyTheMissedRounds) {

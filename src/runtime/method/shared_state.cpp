@@ -24,6 +24,28 @@ void put_parameters(ModelStorage& storage, Buffer values) {
     storage.put(Role::parameters, first, values.slice(first, std::min(piece, values.size - first)));
 }
 
+std::vector<Buffer> split_evenly(Buffer values, std::size_t count) {
+  const std::size_t size = values.size / count;
+  std::vector<Buffer> parts(count);
+  for (std::size_t k = 0; k < count; ++k) parts[k] = values.slice(k * size, size);
+  return parts;
+}
+
+// Stores the interleaved vectors from element `first` on.
+void interleave(std::span<const Buffer> vectors, std::size_t first, Buffer to) {
+  const std::size_t count = vectors.size();
+  for (std::size_t k = 0; k < count; ++k) {
+    const float* from = vectors[(first + k) % count].data + (first + k) / count;
+    for (std::size_t i = k; i < to.size; i += count) to.data[i] = *from++;
+  }
+}
+
+void deinterleave(Buffer from, std::span<const Buffer> vectors) {
+  for (std::size_t k = 0; k < vectors.size(); ++k) {
+    for (std::size_t i = 0; i < vectors[k].size; ++i) vectors[k].data[i] = from.data[i * vectors.size() + k];
+  }
+}
+
 }  // namespace
 
 void LookaheadState::install(Buffer values, ModelVersion version) {
@@ -57,22 +79,25 @@ AveragedState::AveragedState(ModelStorage& storage, const Method& method, const 
     : SharedState(layout.size() * static_cast<std::size_t>(1 + method.outer->num_buffers), step),
       storage_(storage),
       method_(method),
-      layout_(layout) {
-  storage.fetch(Role::parameters, 0, values_.buffer.slice(0, layout.size()));
+      layout_(layout),
+      vectors_(split_evenly(values_.buffer, 1 + static_cast<std::size_t>(method.outer->num_buffers))) {
+  storage.fetch(Role::parameters, 0, vectors_.front());
 }
 
-void AveragedState::bind(Buffer values, NodeBuffers& buffers) const {
-  buffers.anchor = values.slice(0, layout_.size());
-  buffers.outer.clear();
-  for (std::size_t first = layout_.size(); first < values.size; first += layout_.size())
-    buffers.outer.push_back(values.slice(first, layout_.size()));
+void AveragedState::bind(NodeBuffers& buffers) const {
+  buffers.anchor = vectors_.front();
+  buffers.outer.assign(vectors_.begin() + 1, vectors_.end());
+}
+
+void AveragedState::read(std::size_t first, Buffer to) {
+  interleave(vectors_, first, to);
 }
 
 void AveragedState::install(Buffer values, ModelVersion version) {
   log.adopt(version);
   if (values.size == 0) return;
-  ops::copy(values, values_.buffer);
-  put_parameters(storage_, values.slice(0, layout_.size()));
+  deinterleave(values, vectors_);
+  put_parameters(storage_, vectors_.front());
 }
 
 void AveragedState::record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long model_step) {
@@ -104,15 +129,35 @@ ModelVersion AveragedState::replay(ByteView& rounds, Buffer copy) {
         ->decode(aligned, static_cast<float>(weight), slice.range().of(mean).span());
   }
   if (header.divisor > 1) kernels::divide(mean.data, mean.size, header.divisor);
-  NodeBuffers state;
-  bind(copy.size > 0 ? copy : values_.buffer, state);
-  if (method_.averages_differences()) ops::combine(mean, std::array{Term{1, state.anchor}, Term{1, mean}});
-  method_.outer->step({state.anchor, mean, state.outer, header.inner_lr});
-  if (copy.size == 0) {
+  if (copy.size > 0) {
+    apply_to_copy(mean, header.inner_lr, copy);
+  } else {
+    apply(mean, header.inner_lr, vectors_);
     log.append(Bytes(all.data(), rounds.data()));
-    put_parameters(storage_, state.anchor);
+    put_parameters(storage_, vectors_.front());
   }
   return header.result;
+}
+
+void AveragedState::apply(Buffer mean, double inner_lr, std::span<const Buffer> vectors) const {
+  const Buffer anchor = vectors.front();
+  if (method_.averages_differences()) ops::combine(mean, std::array{Term{1, anchor}, Term{1, mean}});
+  method_.outer->step({anchor, mean, vectors.subspan(1), inner_lr});
+}
+
+void AveragedState::apply_to_copy(Buffer mean, double inner_lr, Buffer copy) const {
+  constexpr std::size_t max_piece_size = 1 << 14;
+  const std::size_t count = vectors_.size();
+  std::vector<float> scratch;
+  for (std::size_t first = 0; first < mean.size; first += max_piece_size) {
+    const std::size_t size = std::min(max_piece_size, mean.size - first);
+    const Buffer piece = copy.slice(count * first, count * size);
+    scratch.resize(piece.size);
+    const std::vector<Buffer> vectors = split_evenly(buffer_of(scratch), count);
+    deinterleave(piece, vectors);
+    apply(mean.slice(first, size), inner_lr, vectors);
+    interleave(vectors, 0, piece);
+  }
 }
 
 }  // namespace tacit

@@ -6,13 +6,15 @@
 
 namespace tacit {
 
-// The state that is bitwise identical on all sites of a job, as one vector that begins with the shared model.
-// It outlives membership changes.
+// The state that is bitwise identical on all sites of a job, as one vector. It outlives membership changes.
 class SharedState {
  public:
   SharedState(std::size_t elements, long long step) : log(elements, step) {}
   virtual ~SharedState() = default;
 
+  // Returns how many consecutive elements belong to one parameter. A round computes them from each other, so
+  // they must be copied together.
+  [[nodiscard]] virtual std::size_t values_per_parameter() const { return 1; }
   virtual void read(std::size_t first, Buffer to) = 0;
   // Replaces the state. If `values` is empty, the state already equals that version.
   virtual void install(Buffer values, ModelVersion version) = 0;
@@ -50,22 +52,25 @@ class AveragedState final : public SharedState {
  public:
   AveragedState(ModelStorage& storage, const Method& method, const Layout& layout, long long step);
 
-  void read(std::size_t first, Buffer to) override { ops::copy(values_.buffer.slice(first, to.size), to); }
+  std::size_t values_per_parameter() const override { return vectors_.size(); }
+  void read(std::size_t first, Buffer to) override;
   void install(Buffer values, ModelVersion version) override;
   ModelVersion replay(ByteView& rounds, Buffer copy) override;
 
   // Makes a node work on this state.
-  void bind(NodeBuffers& buffers) const { bind(values_.buffer, buffers); }
+  void bind(NodeBuffers& buffers) const;
   // Logs a round that the node is about to apply: its messages if there are any, and otherwise its mean.
   void record(const EncodedMean& encoded, Buffer mean, double inner_lr, long long model_step);
 
  private:
-  void bind(Buffer values, NodeBuffers& buffers) const;
+  void apply(Buffer mean, double inner_lr, std::span<const Buffer> vectors) const;
+  void apply_to_copy(Buffer mean, double inner_lr, Buffer copy) const;
 
   ModelStorage& storage_;
   const Method& method_;
   const Layout& layout_;
   const DetachedBuffer values_ = allocate_detached(log.elements());
+  const std::vector<Buffer> vectors_;  // the parts of `values_`: the anchor, then the optimizer's state
 };
 
 }  // namespace tacit

@@ -45,9 +45,10 @@ Bytes transfer_message(TransferKind kind, ByteView body, const Values&... values
 }
 
 struct TransferChunks {
-  explicit TransferChunks(const RoundLog& log)
-      : elements(log.elements()),
-        size(std::clamp<std::size_t>(elements / 128, 1 << 10, 1 << 18)),
+  explicit TransferChunks(const SharedState& state)
+      : elements(state.log.elements()),
+        size(std::clamp<std::size_t>(elements / 128, 1 << 10, 1 << 18) / state.values_per_parameter() *
+             state.values_per_parameter()),
         count((elements + size - 1) / size) {}
 
   [[nodiscard]] Chunk at(std::size_t index) const {
@@ -65,7 +66,7 @@ struct TransferChunks {
 
 // Returns the checksum of each chunk of `model`, or of the site's shared model if that is empty.
 std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer model) {
-  const TransferChunks chunks(site.state->log);
+  const TransferChunks chunks(*site.state);
   std::vector<float> staging(std::min(chunks.elements, (std::size_t{1} << 20) / chunks.size * chunks.size));
   std::vector<std::uint32_t> checksums;
   for (std::size_t first = 0; first < chunks.elements; first += staging.size()) {
@@ -126,7 +127,7 @@ void ModelUpload::handle(ByteView message) {
     if (kind == TransferKind::request) send(transfer_message(TransferKind::refusal, {}));
     return;
   }
-  const TransferChunks chunks(site_.state->log);
+  const TransferChunks chunks(*site_.state);
   if (kind == TransferKind::request) {
     const auto request = take_value<TransferRequest>(message);
     const bool is_ahead = request.own_step > site_.state->log.version().step;
@@ -159,7 +160,7 @@ void ModelUpload::send(Bytes message) {
 
 // Chunks and checksums are of the current version, so they follow all rounds.
 bool ModelUpload::send_next() {
-  const TransferChunks chunks(site_.state->log);
+  const TransferChunks chunks(*site_.state);
   if (!parts_.empty()) {
     send(std::move(parts_.front()));
     parts_.pop_front();
@@ -207,7 +208,7 @@ void ModelUpload::measure_rate() {
 
 // Sends the chunks again if that takes fewer bytes than the rounds that would update them.
 void ModelUpload::skip_long_backlog() {
-  const TransferChunks chunks(site_.state->log);
+  const TransferChunks chunks(*site_.state);
   std::size_t bytes = 0;
   for (const auto& round : backlog_) bytes += round->size();
   if (stage_ != Stage::copying || bytes <= sizeof(float) * chunks.elements) return;
@@ -223,7 +224,7 @@ void ModelUpload::check_pace() {
   constexpr double interval_s = 20;
   constexpr int patience = 4;  // intervals
   constexpr double headroom = 2;
-  const TransferChunks chunks(site_.state->log);
+  const TransferChunks chunks(*site_.state);
   const std::size_t logged = logged_bytes_ / sizeof(float),
                     done = chunks.size * (chunks.count - wanted_.size());
   const bool may_pause = !site_.state->has_adaptive_rounds() && logged > chunks.elements;
@@ -300,7 +301,7 @@ void ModelDownload::request() {
   held_.clear();
   round_.clear();
   const TransferRequest request{site_.settings_hash, site_.state->log.version().step, version_,
-                                TransferChunks(site_.state->log).end_without(wanted_)};
+                                TransferChunks(*site_.state).end_without(wanted_)};
   connection_->send(transfer_message(TransferKind::request, {}, request));
 }
 
@@ -330,7 +331,7 @@ bool ModelDownload::receive(double timeout_s) {
 }
 
 void ModelDownload::handle(ByteView message) {
-  const TransferChunks chunks(site_.state->log);
+  const TransferChunks chunks(*site_.state);
   const auto kind = take_value<TransferKind>(message);
   if (kind == TransferKind::round) {
     if (site_.state->has_adaptive_rounds()) round_bytes_ = message.size();

@@ -126,14 +126,18 @@ def test_a_majority_returns_through_a_reachable_site_that_is_not_a_member_yet(cl
 
 @pytest.mark.full
 def test_a_first_site_that_has_rejoined_through_another_site_keeps_its_vote(cluster):
-    a, b, c = (cluster.add(name) for name in "abc")
+    cluster.options["heartbeat_timeout_s"] = 8
+    a, b = (cluster.add(name) for name in "ab")
+    cluster.await_training(a, b)
+    c = cluster.add("c")
     cluster.await_training(a, b, c)
     a.kill()
     cluster.await_training(b, c)
     a.variables["TACIT_JOIN"] = f"127.0.0.1:{b.proxy_port}"
     cluster.await_training(a.start(), b, c)
+    # The coordinator, b, loses a first. In a generation of b and c, the latter would break a tie.
+    c.send_signal(signal.SIGSTOP)
     a.kill()
-    c.kill()
     wait_until(lambda: "not a majority" in b.output, 60, cluster.describe)
     cluster.await_training(a.start(), b)
     cluster.finish(a, b)

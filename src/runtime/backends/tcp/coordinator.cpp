@@ -156,7 +156,8 @@ void Coordinator::take_over(const std::string& reason, double since_s) {
     if (state(rank).is_active() && !contains(succession_, rank)) succession_.push_back(rank);
   }
   for (int rank = 0; rank < members_.size(); ++rank) {
-    if (state(rank).channel && !state(rank).channel->is_open()) drop(rank);
+    const bool is_lost_site = members_.is_open() && state(rank).left;  // its connection may still be open
+    if (state(rank).channel && (is_lost_site || !state(rank).channel->is_open())) drop(rank);
     state(rank).evicted = state(rank).joining || !contains(succession_, rank);
   }
   assembled_ = true;
@@ -427,7 +428,13 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   if (next.members.empty() || next.members.front() != members_.rank()) {
     return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
   }
-  if (!is_quorum(next.members)) {
+  // Later quorums need a majority of this generation too, so it must not rely on a site that seems dead.
+  const auto is_silent = [this](int rank) {
+    return state(rank).channel && !state(rank).joining && !is_alive(rank);
+  };
+  std::vector<int> voters = next.members;
+  if (members_.is_open() && !lost.empty()) std::erase_if(voters, is_silent);
+  if (!is_quorum(voters)) {
     for (const int rank : lost) drop(rank);
     return take_over(reason + details, loop_.now());
   }

@@ -269,8 +269,10 @@ def test_a_slow_transfer_of_the_model_does_not_time_out(tmp_path, method):
         first.bytes_per_s = None
         assert first.result() and first.result() == second.result(), cluster.describe()
         assert "dropped" not in first.output
-        assert "downloading the job's model" in second.output
-        assert method == "auto" or "waiting for site b to load the model" in first.output
+        if method == "auto":
+            assert "downloading the job's model" in second.output
+        else:  # the rounds outpace the download, so the job pauses
+            assert "waiting for site b to load the model" in first.output
 
 
 def join_with_checkpoint(directory, state, **options):

@@ -56,6 +56,7 @@ class Study:
 
 
 def print_row(*cells):
+    cells = ("–" if cell.startswith("nan") else cell for cell in cells)
     print(f"| {' | '.join(cells)} |", flush=True)
 
 

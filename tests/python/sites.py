@@ -359,9 +359,10 @@ class Site:
         ):
             file.seek(self._read_bytes)
             for line in file:
-                if line.endswith(b"\n"):
-                    self._read_bytes += len(line)
-                    self.events.append(json.loads(line))
+                if not line.endswith(b"\n"):
+                    break  # it is still being written, and its rest would look like another line
+                self._read_bytes += len(line)
+                self.events.append(json.loads(line))
         return [
             event
             for event in self.events

@@ -597,5 +597,62 @@ TEST(Membership, ALeavingSiteThatBecomesTheCoordinatorDoesNotFailTheOthers) {
   EXPECT_EQ(received, std::vector{MessageType::bye});
 }
 
+// Site 2 as the new coordinator of sites that send heartbeats only on request.
+class SilentSites : public testing::Test {
+ protected:
+  void take_over(const std::vector<int>& started, const std::vector<int>& announced) {
+    members_.set_generation({2, started, ""});
+    members_.mark_started(round_base(2) + 1);
+    members_.set_generation({3, announced, ""});
+    coordinator_.take_over("the coordinator has failed", 0);
+  }
+  ControlChannel& connect(int rank, ConnectionKind purpose = ConnectionKind::control) {
+    auto client = std::make_unique<FakeStream>(network_, loop_, rank);
+    auto server = std::make_unique<FakeStream>(network_, loop_, members_.rank());
+    FakeStream::connect(*client, *server);
+    Hello hello;
+    hello.rank = static_cast<std::uint32_t>(rank);
+    hello.size = static_cast<std::uint32_t>(members_.size());
+    hello.purpose = purpose;
+    coordinator_.accept({std::move(server), hello, ""});
+    const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
+    return channels_.emplace_back(std::move(client), ignore);
+  }
+
+  VirtualClock clock_;
+  FakeNetwork network_{clock_, Key(0)};
+  VirtualLoop loop_{clock_, [] {}};
+  Membership members_{2, 5, {}, true};
+  Coordinator coordinator_{loop_, members_, {10, 300, 1}};
+  std::deque<ControlChannel> channels_;
+};
+
+TEST_F(SilentSites, DoNotBecomeTheTieBreakerWhileAnotherSiteRestarts) {
+  take_over({2, 1, 3}, {2, 1, 3});
+  ControlChannel& silent = connect(1);
+  connect(3);
+  clock_.run_until(3);
+  connect(3, ConnectionKind::join);
+  clock_.run_until(4);
+  EXPECT_TRUE(members_.is_majority({2, 3}));
+
+  silent.send(MessageType::heartbeat, pack(Status{}));
+  clock_.run_until(5);
+  EXPECT_EQ(members_.generation().members, (std::vector{2, 1}));
+}
+
+TEST_F(SilentSites, AreAwaitedWithoutBusyWaiting) {
+  take_over({2, 0, 1, 3, 4}, {2, 0, 1});
+  ControlChannel& silent = connect(0);
+  clock_.run_until(3);
+  connect(1);
+  clock_.run_until(3.5);  // a busy loop would stop the virtual clock
+  EXPECT_TRUE(coordinator_.is_recovering());
+
+  silent.send(MessageType::heartbeat, pack(Status{}));
+  clock_.run_until(4);
+  EXPECT_FALSE(coordinator_.is_recovering());
+}
+
 }  // namespace
 }  // namespace tacit::tcp::test::star_test

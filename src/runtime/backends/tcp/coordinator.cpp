@@ -190,7 +190,7 @@ void Coordinator::await_members() {
   const bool may_evict_soon = quorum_without_joiners && !policy_.keeps_members;
   const double required_wait_s =
       may_evict_soon ? std::min(reconnect_s, policy_.heartbeat_timeout_s) : 1.5 * policy_.heartbeat_timeout_s;
-  if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
+  if (is_responsive_quorum(next.members) && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);
   members_.set_has_quorum(has_quorum || waited_s <= grace_s);
   if (!has_quorum && !members_.is_open() && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
@@ -207,6 +207,16 @@ void Coordinator::await_members() {
 
 bool Coordinator::is_quorum(const std::vector<int>& ranks) const {
   return members_.is_open() ? members_.is_majority(ranks) : std::ssize(ranks) >= policy_.min_ranks;
+}
+
+// Returns whether `ranks` are a quorum even without the sites that seem dead. Later quorums need a majority
+// of each announced generation, so one that relies on a dead site would make the job wait for that site.
+bool Coordinator::is_responsive_quorum(std::vector<int> ranks) const {
+  const auto is_silent = [this](int rank) {
+    return state(rank).channel && !state(rank).joining && !is_alive(rank);
+  };
+  if (members_.is_open()) std::erase_if(ranks, is_silent);
+  return is_quorum(ranks);
 }
 
 void Coordinator::publish(const SiteReport& report) {
@@ -428,13 +438,8 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   if (next.members.empty() || next.members.front() != members_.rank()) {
     return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
   }
-  // Later quorums need a majority of this generation too, so it must not rely on a site that seems dead.
-  const auto is_silent = [this](int rank) {
-    return state(rank).channel && !state(rank).joining && !is_alive(rank);
-  };
-  std::vector<int> voters = next.members;
-  if (members_.is_open() && !lost.empty()) std::erase_if(voters, is_silent);
-  if (!is_quorum(voters)) {
+  const bool may_start = lost.empty() ? is_quorum(next.members) : is_responsive_quorum(next.members);
+  if (!may_start) {
     for (const int rank : lost) drop(rank);
     return take_over(reason + details, loop_.now());
   }

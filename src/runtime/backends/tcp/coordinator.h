@@ -60,6 +60,7 @@ class Coordinator final : public ControlEndpoint {
 
   void await_members();
   [[nodiscard]] bool is_quorum(const std::vector<int>& ranks) const;
+  [[nodiscard]] bool is_responsive_quorum(std::vector<int> ranks) const;
   [[nodiscard]] std::vector<int> ranks_to_evict(int suspect, int reporter);
   void drop(int rank);
   [[nodiscard]] std::string rejection_reason(const AuthenticatedPeer& peer) const;

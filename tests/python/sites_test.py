@@ -193,7 +193,52 @@ def test_a_first_site_that_restarts_during_a_partition_merges_with_the_job(clust
     samples = last(others[0])
     first.is_cut_off = False
     cluster.await_training(*sites)
-    assert "belongs to a job that takes precedence" in first.output and last(first) > samples
+    assert "the job has split" in first.output and last(first) > samples
+    cluster.finish(*sites)
+
+
+def restart_across_a_partition(cluster, a, b, c):
+    """Move b from the side of a, which breaks their tie, to that of c, which was cut off before."""
+    cluster.await_training(a, b, c)
+    c.is_cut_off = True
+    cluster.await_training(a, b)
+    wait_until(lambda: "not a majority" in c.output, 60, cluster.describe)
+    b.kill()
+    a.is_cut_off = True
+    c.is_cut_off = False
+    b.variables["TACIT_JOIN"] = f"127.0.0.1:{c.proxy_port}"
+    cluster.await_training(b.start(), c)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("slow_name", ["a", "c"])
+def test_two_majorities_merge_and_keep_the_more_advanced_model(cluster, slow_name):
+    a, b, c = sites = [
+        cluster.add(name, step_s=0.1 if name == slow_name else 0.005) for name in "abc"
+    ]
+    slow, fast = (a, c) if slow_name == "a" else (c, a)
+    restart_across_a_partition(cluster, *sites)
+    cluster.await_training(a)
+    # The slow part needs a minute to make up for this lead.
+    wait_until(lambda: last(fast) > last(slow) + 16 * 600, 120, cluster.describe)
+    samples, since = last(fast), time.time()
+    a.is_cut_off = False
+    cluster.await_training(*sites)
+    merged = [event for event in slow.recent("samples", since) if len(event["sites"]) == 3]
+    assert merged[0]["samples"] >= samples, cluster.describe()
+    assert any("the job has split" in site.output for site in sites), cluster.describe()
+    cluster.finish(*sites)
+
+
+@pytest.mark.full
+def test_min_sites_keeps_a_second_majority_from_training(cluster):
+    a, b, c = sites = [cluster.add(name, min_sites=2) for name in "abc"]
+    restart_across_a_partition(cluster, *sites)
+    samples = last(c)
+    a.is_cut_off = False
+    cluster.await_training(*sites)
+    assert all(len(event["sites"]) > 1 for event in a.recent("sites"))
+    assert last(a) > samples, cluster.describe()
     cluster.finish(*sites)
 
 

@@ -81,7 +81,8 @@ class Membership {
 
   // Returns whether `ranks` may continue an open job: they are a majority of the last started generation, and
   // of each later one, which other ranks may have started. The lowest rank breaks a tie. No two disjoint sets
-  // can qualify. Ranks that have departed are not counted.
+  // can qualify, but a rank that rejoins has forgotten its generations and may vote again in an older one.
+  // Ranks that have departed are not counted.
   [[nodiscard]] bool is_majority(const std::vector<int>& ranks) const;
   // Records that a rank's current process has left the job and cannot continue it with other ranks.
   void record_departure(int rank);

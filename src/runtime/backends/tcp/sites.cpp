@@ -117,7 +117,7 @@ std::string other_addresses(const ordered_json& status) {
 }
 
 // Returns whether one site's part of a job takes precedence over another's, if the job has been started
-// twice.
+// twice or a restarted site has completed a second majority.
 bool outranks(const Hello& one, const Hello& other) {
   if (one.started_ms == other.started_ms && !one.has_quorum) return false;  // their coordinators will merge
   return std::tuple(one.has_quorum, other.started_ms, one.epoch, other.coordinator_rank) >
@@ -483,7 +483,9 @@ void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
       !own.has_quorum && other.has_quorum && other.coordinator_rank != own.coordinator_rank;
   if (own.started_ms > 0 && (own.epoch > 0 || waits_in_vain) && outranks(other, own))
     control_plane_.dissolve(
-        fmt::format("{}: site {} belongs to a job that takes precedence", evicted_prefix, other.host));
+        fmt::format("{}: the job has split, so this part joins that of site {}, and only the more advanced "
+                    "of their models is kept",
+                    evicted_prefix, other.host));
 }
 
 void SiteRendezvous::tick() {

@@ -52,12 +52,13 @@ class SiteStorage : public ModelStorage {
 
   void send(tacit_pass& pass) {
     constexpr float lr = 0.02F;
-    std::vector<float> base = shared, model = shared;
+    std::vector<float> model = shared;
+    std::vector<unsigned short> drift(model.size());
     for (std::size_t i = 0; i < model.size(); ++i)
       model[i] += lr * (static_cast<float>(2 * key_.uniform(i)) - model[i]);
     const auto send_range = [&](std::size_t first, std::size_t size) {
       pass.squared_norm += kernels::send_piece(
-          pass, {first, size, &model[first], &shared[first], &residual_[first], &base[first], 0, nullptr, 0});
+          pass, {first, size, &model[first], &shared[first], &residual_[first], &drift[first]});
     };
     if (pass.own_count == 0) send_range(0, model.size());
     for (const tacit_sparse_term& term : std::span(pass.own, pass.own_count)) {

@@ -135,12 +135,16 @@ CORPORA = Workload(
     ratios=(30, 300),
     cpu_s=0.01,
     steps=1000,
+    seeds=(*SEEDS, 3, 4),
     reference_lengths=(0.3, 0.6, 1),
     step_copies=100,
 )
 
 WORKLOADS = {
     "corpora": CORPORA,
+    "corpora-8": replace(
+        CORPORA, task=CORPORA.task.replace("batch=8", "batch=4"), nodes=8, ratios=(30,)
+    ),
     "corpora-non-iid": replace(
         CORPORA,
         task=CORPORA.task.replace("mixed", "separate"),

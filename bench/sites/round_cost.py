@@ -21,7 +21,7 @@ from harness import enter_host
 from memory import CONFIG, HOSTS, METHOD, OPTIONS, make_model
 from tacit.torch._sites._sharded import ShardedState
 
-# All rows have weights after the warm-up; one round in 16 also measures the model's norm.
+# All rows have weights after the warm-up.
 WARM_UP, ROUNDS = 14, 16
 
 

@@ -37,13 +37,11 @@ typedef struct tacit_sparse_term {
   void* data; /* in host memory */
 } tacit_sparse_term;
 
-/* Whole blocks of a message, in host memory. Their change is model + offsets - (base + share * residual). */
+/* Whole blocks of a message, in host memory. Their change is model - (shared + drift). */
 typedef struct tacit_piece {
   size_t first, size;
-  float *model, *shared, *residual, *base;
-  float share;
-  const tacit_sparse_term* offsets;
-  size_t offset_count;
+  float *model, *shared, *residual;
+  unsigned short* drift; /* bfloat16 */
 } tacit_piece;
 
 /* A matrix whose rows are weighted in a pass. A row's moment is the optimizer's moving average of its squared
@@ -57,18 +55,21 @@ typedef struct tacit_rows {
 } tacit_rows;
 
 /* The operations of tacit_storage.run_pass. Each first adds the terms of `mean` to the shared model, in order
- * and without fused multiply-add. `change` is what training has added to the model and no pass has sent. */
+ * and without fused multiply-add. The model is the sum of the shared model, the `drift` that the last pass
+ * has set, and the `change` that training has made since. */
 typedef enum tacit_pass_kind {
-  /* residual = factor * row weights * change + decay * residual
-   * encode residual + lead * change into `own`, and subtract the decoded message from the residual
-   * model = shared model + share * residual + own */
+  /* update = factor * row weights * change
+   * residual = decay * residual + update
+   * encode residual + lead * update into `own`, and subtract the decoded message from the residual
+   * drift = keep * (drift + update - mean + own + share * residual)
+   * change = 0 */
   TACIT_PASS_SEND = 0,
   /* residual = residual + own
-   * model = shared model + share * residual + change */
+   * drift = share * residual */
   TACIT_PASS_APPLY = 1,
   TACIT_PASS_COMMIT = 2, /* Adds the residual to the shared model, and then resets. */
   TACIT_PASS_REPLAY = 3, /* Only adds `mean`. If there is one, a reset precedes the next step. */
-  TACIT_PASS_RESET = 4,  /* Clears the residual, and replaces the model with the shared model. */
+  TACIT_PASS_RESET = 4,  /* Clears the residual, the drift and the change. */
   TACIT_PASS_MEASURE = 5 /* Sets `squared_norm` to that of the shared model. */
 } tacit_pass_kind;
 
@@ -79,11 +80,10 @@ typedef struct tacit_pass {
   long long model_step; /* the job's steps in the shared model after the pass */
   const tacit_rows* matrices;
   size_t matrix_count;
-  float factor, decay, share, lead;
-  const size_t* sample_indices;
-  size_t sample_count;
+  float factor, decay, lead, share, keep;
+  size_t sample_stride, sample_count;
   /* The results, which are zero on entry. */
-  float* samples;      /* the elements of the change at `sample_indices` */
+  float* samples;      /* the elements of the change at multiples of `sample_stride` */
   double squared_norm; /* of the change */
 } tacit_pass;
 
@@ -98,9 +98,9 @@ typedef struct tacit_storage {
   /* Blocks until the work that is queued on the tensors' device has finished, so that it can be timed.
    * Optional. */
   int (*synchronize)(void* user);
-  /* Optional, for a site whose method has TACIT_METHOD_LOOKAHEAD. The caller then keeps the shared model and
-   * the residual wherever it likes, and the session holds only a log of rounds, and a copy of the model while
-   * it joins. For the parameters, `read` and `write` access the shared model. */
+  /* Optional, for a site whose method has TACIT_METHOD_LOOKAHEAD. The caller then keeps the shared model,
+   * the residual and the drift wherever it likes, and the session holds only a log of rounds, and a copy of
+   * the model while it joins. For the parameters, `read` and `write` access the shared model. */
   int (*run_pass)(void* user, tacit_pass* pass);
   /* Optional, with `run_pass`. Stores the checksum of `size` elements of the shared model from `first` on:
    * the sum of (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model, reinterpreted as a

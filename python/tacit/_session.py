@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from . import _methods
@@ -65,6 +65,7 @@ class Session:
             Adam.
         adaptive_optimizer: Whether the length of an update is independent of the scale of the
             gradient, as with Adam.
+        embeddings: Names of the parameters whose rows are looked up, as by token.
 
     Raises:
         ConfigError: The method or a setting is invalid.
@@ -87,6 +88,7 @@ class Session:
         resumed_step: int | None = None,
         state_count: int = 0,
         adaptive_optimizer: bool = False,
+        embeddings: Sequence[str] = (),
     ) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
@@ -112,6 +114,7 @@ class Session:
             resumed_step=resumed_step,
             state_count=state_count,
             adaptive_optimizer=int(adaptive_optimizer),
+            embeddings=",".join(embeddings),
         )
         self._set(keys)
 

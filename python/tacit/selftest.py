@@ -49,7 +49,7 @@ AVERAGES: dict[str, MethodLike | None] = {
     "DDP hook": None,
 }
 TRAININGS = {"auto": False, "auto with FSDP2": True}
-PLANNED_COPIES = 3.6  # what `tacit plan` charges for a round with 1% density
+PLANNED_COPIES = 4.0  # what `tacit plan` charges for a round with 1% density
 
 
 class Linear(torch.nn.Module):

@@ -17,7 +17,7 @@ from compressors import (
     TopK,
     TwoMeans,
 )
-from lookahead import Sparse
+from lookahead import Float32AdamW, Sparse
 from methods import Quadratic, Recipe
 from policies import (
     AdaComm,
@@ -606,11 +606,11 @@ def lookahead_cases():
             rescale="adaptive",
         )
 
-    # A large epsilon separates the magnitudes of the first update. The 80 elements exceed the width
-    # of a projection.
+    # A large epsilon separates the magnitudes of the first update. The 80 elements need two words
+    # of random signs.
     yield Case(
         "lookahead with AdamW",
-        lambda: recipe(1, Sparse(0.25), AdamW(0.1, epsilon=0.1)),
+        lambda: recipe(1, Sparse(0.25), Float32AdamW(0.1, epsilon=0.1)),
         (2, *FEW_SIZES),
         task=Quadratic(1, dim=80),
         steps=32,

@@ -1,22 +1,35 @@
-"""Reference implementation of "The update rule" in docs/concepts/schedules.md: sparse updates,
-lookahead and rescaling.
+"""Reference implementation of docs/concepts/update-rule.md.
+
+Rounding the drift to bfloat16 magnifies the smallest difference, so the float32 operations have the
+same order as tacit's.
 """
 
 import numpy as np
 
-from compressors import AVERAGE, F32, Codec, mean
+from compressors import AVERAGE, F32, Codec
 from methods import Run
 from policies import AdamW
 from sparse import sparse_message
 
 
+def bfloat16(values):
+    bits = values.view(np.uint32)
+    return (bits + (bits >> 16 & 1) + 0x7FFF & 0xFFFF0000).view(F32)
+
+
+class Float32AdamW(AdamW):
+    def update(self, x, g, step):
+        m, v = self.state
+        beta1, beta2 = F32(self.beta1), F32(self.beta2)
+        m[:] = beta1 * m + F32(1 - beta1) * g
+        v[:] = beta2 * v + F32(1 - beta2) * (g * g)
+        first, second = (F32(1 / (1 - float(beta) ** (step + 1))) for beta in (beta1, beta2))
+        direction = first * m / (np.sqrt(second * v) + F32(self.epsilon))
+        return F32(self.base * self.weight_decay) * x + F32(self.base) * direction
+
+
 class Sparse(Codec):
-    """The `sparse` codec.
-
-    Its margin is 0 if errors like the rounding errors of x would change a message.
-    """
-
-    error_decay = 0.99  # in overlapped rounds, until LookaheadRun sets it for each node
+    """The `sparse` codec."""
 
     def __init__(self, density, bits=2):
         self.density, self.bits, self.spec = (
@@ -28,17 +41,6 @@ class Sparse(Codec):
     def roundtrip(self, v, keys):
         messages, decoded = zip(*(sparse_message(row, self.density, self.bits) for row in v))
         self.bytes[:] = len(messages[0])
-        for row, message in zip(v, messages):
-            errors = (
-                3e-7
-                * np.sign(row)
-                * np.where(np.arange(row.size) >> np.arange(8)[:, None] & 1, 1, -1)
-            )
-            if any(
-                sparse_message(row + error, self.density, self.bits)[0] != message
-                for error in (*errors, *-errors)
-            ):
-                self.margin = 0
         return np.array(decoded)
 
 
@@ -48,23 +50,21 @@ class UpdateScale:
     def __init__(self, restores_length):
         self.restores_length, self.gain, self.length, self.margin = restores_length, 1, 1, np.inf
         self.own = self.common = self.usual = 0
-        self.k = 1
 
     def observe(self, u, key):
         """Updates s from a completed round. u holds each node's update divided by the sum of its
         learning rates.
         """
         nodes, dim = u.shape
-        width, directions = min(64, dim), np.zeros((4, dim))
-        for k, direction in enumerate(directions):
-            first, signs = key.below(dim - width + 1, 2 * k), int(key.bits(2 * k + 1))
-            direction[first : first + width] = [1 if signs >> i & 1 else -1 for i in range(width)]
+        directions = np.zeros((4, dim))
+        for i in range(dim):  # of a small model, every element is sampled
+            directions[i % 4, i] = 1 if int(key.bits(i // 64)) >> i % 64 & 1 else -1
         projections = u @ directions.T
         self.own = 0.98 * self.own + (projections**2).sum() / nodes
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
         if self.restores_length:
             diversity = np.clip(self.own / self.common, 1, nodes)
-            self.length, self.k = diversity**0.5, 4 / diversity if nodes == 2 else 1
+            self.length = diversity**0.5
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
@@ -88,7 +88,8 @@ class LookaheadRun(Run):
             0,
             UpdateScale(isinstance(recipe.inner, AdamW)),
         )
-        self.peak_speed = 0
+        self.previous_change = 0
+        self.committed = 0
 
     def step(self, step):
         self.local(step, "none")
@@ -97,44 +98,32 @@ class LookaheadRun(Run):
             self.receive(step)
             self.send(step)
 
-    def send(self, step, overlaps=True):
-        u, codec, keys = self.x - self.x0, self.averagers[0], self.keys(step, AVERAGE)
-        m, speed = round(1 / codec.density), np.where(self.peak_speed > 0, self.peak_speed, 1)
-        of_two = (
-            np.minimum(1 + np.clip((30 / m / speed) ** 2, 1, 4) * (self.scale.length**2 - 1), 2)
-            ** 0.5
-        )
-        scaled = F32(self.scale.gain * (of_two if self.scale.k > 1 else self.scale.length)) * u
-        lead = F32(
-            0.3 * np.minimum((m**0.5 - 1) / speed, m - 1)
-            if overlaps and self.scale.restores_length
-            else 0
-        )
-        q = codec.roundtrip_with_feedback((1 + lead) * scaled, keys, 1)
-        codec.residual -= lead * scaled
-        k = np.clip(60 / m, 1, self.scale.k)
-        self.x = self.x0 = (
-            self.anchor
-            + F32(0.15 * k) * codec.residual
-            + F32(max(0.6, (1 + 1 / k) / self.recipe.delay)) * q
-        )
-        if self.globals % 16 == 15:
-            lengths, full = (
-                np.linalg.norm(u, axis=1, keepdims=True),
-                1e-3 * np.linalg.norm(np.atleast_2d(self.anchor)[0]),
-            )
-            speed = np.minimum(lengths / full, 1) if full else 1
-            codec.error_decay, self.peak_speed = (
-                1 - 0.01 * speed,
-                np.maximum(self.peak_speed, speed),
-            )
-        self.pending, self.lr_sum = (q, u.astype(float) / self.lr_sum, keys.shared), 0
+    def send(self, step):
+        codec = self.averagers[0]
+        keys = self.keys(step, AVERAGE)
+        period = self.recipe.delay
+        s = F32(self.scale.gain * self.scale.length)
+        c = F32(np.clip(self.committed, 0, 2 * (round(1 / codec.density) ** 0.5 - 1) / period))
+        change = self.x - self.x0
+        u = s * change
+        q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)
+        codec.residual -= c * u
+        ahead = u + F32(1 / self.n) * codec.residual + self.x0 + F32(1 / period**0.5) * q
+        self.x = self.x0 = self.anchor + bfloat16((ahead - self.anchor) / 2)
+
+        change = change.astype(float)
+        product = (change * self.previous_change).sum(1, keepdims=True)
+        self.committed = 2 * product / ((change - self.previous_change) ** 2).sum(1, keepdims=True)
+        self.previous_change = change
+        self.pending = q, change / self.lr_sum, keys.shared
+        self.lr_sum = 0
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 
     def receive(self, step):
         if self.pending:
             (q, u, key), self.pending = self.pending, None
-            self.anchor = self.anchor + mean(q)
+            for message in q:
+                self.anchor = self.anchor + F32(1 / self.n) * message
             self.scale.observe(u, key)
             self.globals += 1
 
@@ -144,7 +133,7 @@ class LookaheadRun(Run):
         """
         self.receive(self.steps - 1)
         if self.lr_sum:
-            self.send(self.steps - 1, overlaps=False)
+            self.send(self.steps - 1)
             self.receive(self.steps - 1)
         self.x = np.broadcast_to(self.anchor, self.x.shape)
 

@@ -85,23 +85,5 @@ TEST(HostOps, ReadWriteCopyAndFillPreserveValues) {
   EXPECT_EQ(ops::squared_distance(first, first), 0);
 }
 
-double accumulate_separately(Buffer after, Buffer before, Buffer residual) {
-  ops::combine(after, std::array{Term{-1, before}, Term{-0.15F, residual}, Term{1, after}});
-  ops::combine(residual, std::array{Term{1.7F, after}, Term{0.95F, residual}});
-  return ops::dot(after, after);
-}
-
-TEST(HostOps, FusedAccumulationEqualsTheSeparateOperations) {
-  for (const std::size_t size : {0, 5, 16, 37, 9001}) {
-    test::on_every_target([&] {
-      auto fused = random_vectors(3, size), separate = fused;
-      const std::vector<Buffer> a = buffers_of(fused), b = buffers_of(separate);
-      EXPECT_EQ(ops::accumulate_change({a[0], a[1], 0.15F}, a[2], 1.7F, 0.95F),
-                accumulate_separately(b[0], b[1], b[2]));
-      EXPECT_EQ(fused, separate);
-    });
-  }
-}
-
 }  // namespace
 }  // namespace tacit::host_ops_test

@@ -8,6 +8,7 @@
 #include "algorithms/schedule/round_planner.h"
 #include "harness.h"
 #include "method/extremes.h"
+#include "method/update_samples.h"
 #include "method/update_scale.h"
 #include "optimizers/optimizers.h"
 #include "planner/timing.h"
@@ -498,19 +499,31 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   adam.observe({1, 1, 0.25}, 4);
   coherent.observe({1, 1, 1}, 4);
   sgd.observe({1, 1, 0.25}, 4);
-  EXPECT_EQ(adam.factor(1), 2);
-  EXPECT_EQ(coherent.factor(1), 1);
-  EXPECT_EQ(sgd.factor(1), 1);
+  EXPECT_EQ(adam.factor(), 2);
+  EXPECT_EQ(coherent.factor(), 1);
+  EXPECT_EQ(sgd.factor(), 1);
 }
 
-TEST(UpdateScale, AllowsForMomentumBetweenTwoNodes) {
-  for (const auto& [diversity, squared_factor] : {std::pair{1.1, 1.4}, {1.5, 2}}) {
-    UpdateScale scale(true);
-    scale.observe({1, diversity, 1}, 2);
-    EXPECT_NEAR(scale.factor(5), std::sqrt(squared_factor), 1e-6);
-    EXPECT_NEAR(scale.factor(0.5), std::sqrt(diversity), 1e-6);
-    EXPECT_NEAR(scale.reliance(), 4 / diversity, 1e-6);
+// Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.
+double committed_updates(float momentum) {
+  UpdateSamples samples(1'000'000);
+  std::vector<float> update(samples.latest().size());
+  for (std::uint64_t step = 0; step < 1000; ++step) {
+    for (std::size_t k = 0; k < update.size(); ++k)
+      update[k] = momentum * update[k] + static_cast<float>(Key(step).uniform(k) - 0.5);
+    tacit_pass pass{};
+    samples.request(pass);
+    std::ranges::copy(update, pass.samples);
   }
+  return samples.committed_updates();
+}
+
+TEST(UpdateSamples, EstimateTheMovementToWhichMomentumHasCommitted) {
+  EXPECT_NEAR(committed_updates(0), 0, 0.1);
+  EXPECT_NEAR(committed_updates(0.9F), 9, 1.5);
+  EXPECT_NEAR(committed_updates(0.99F), 99, 15);
+  EXPECT_EQ(committed_updates(-0.9F), 0) << "oscillating updates";
+  EXPECT_EQ(UpdateSamples(1).committed_updates(), 0) << "before the first update";
 }
 
 TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {

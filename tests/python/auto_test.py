@@ -3,21 +3,15 @@
 import hashlib
 import json
 import os
-import pathlib
 import signal
-import sys
 import time
 
-import numpy as np
 import pytest
 import torch
 
 import job
 import tacit.torch
 from training import Run, make_site, rank, recorded_warnings
-
-sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
-from sparse import sparse_message
 
 TERNARY_BITS = 3  # a budget for which `sparse` sends -1, 0 or 1 for every element
 ALWAYS_FAST = "auto(sensitivity=1e12)"  # any wait is acceptable, however loaded the machine is
@@ -93,9 +87,7 @@ def scatter_constant_gradients(plans, directory, load_from):
     """
     signs = torch.tensor([1.0, -1.0, -1.0]).repeat(1000)
     model = torch.nn.ParameterList([torch.zeros(3000)])
-    method = tacit.Recipe(
-        "auto", schedule=f'auto(replay="{plans}")', global_codec="sparse(error_decay=1)"
-    )
+    method = tacit.Recipe("auto", schedule=f'auto(replay="{plans}")')
     site = make_site(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.5), method)
     for step in range(30):
         optimizer.zero_grad()
@@ -129,123 +121,6 @@ def test_reduce_scatter_applies_each_update_once(tmp_path, load_from):
     assert first == second == third
     if load_from != "first":  # another rank's state lacks this rank's updates
         assert first == [-20 if load_from else -30]
-
-
-def scatter_targets():
-    return np.random.default_rng(0).standard_normal((3, 300), dtype=np.float32)
-
-
-def scatter_quadratic(plans, steps):
-    """Return this rank's model after SGD steps towards its own target."""
-    model = torch.nn.ParameterList([torch.zeros(300)])
-    with make_site(
-        model,
-        optimizer := torch.optim.SGD(model.parameters(), 0.05),
-        "auto",
-        schedule=f'auto(replay="{plans}")',
-    ):
-        for _ in range(steps):
-            model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
-            optimizer.step()
-        return model[0].tolist()
-
-
-def compress(residual):
-    """Return the ternary message for each vector along the last axis, and subtract it in place."""
-    message = np.apply_along_axis(
-        lambda vector: sparse_message(vector, density=1, bits=2)[1], -1, residual
-    )
-    residual -= message
-    return message
-
-
-def scatter_reference(steps):
-    """Follow "Many ranks" in docs/concepts/schedules.md, with a period of 2."""
-    targets = scatter_targets().reshape(3, 3, 100)  # rank, slice, element
-    x, x0, e, q = (np.zeros_like(targets) for _ in range(4))
-    shared, slice_residuals, means = (np.zeros_like(targets[0]) for _ in range(3))
-    for step in range(steps):
-        x = x - 0.05 * (x - targets)
-        if step % 2 == 0:
-            shared, slice_residuals = shared + means, 0.95 * slice_residuals + q.mean(0)
-            e = 0.99 * e + x - x0
-            q, means = compress(e), compress(slice_residuals)
-            x = x0 = shared + 2 * q + 0.15 * e
-    return x.reshape(3, -1)
-
-
-def test_reduce_scatter_follows_the_documented_rule(tmp_path):
-    plans = tmp_path / "run.jsonl"
-    plans.write_text(
-        json.dumps(
-            {
-                "type": "period",
-                "step": 0,
-                "to": 2,
-                "bits": TERNARY_BITS,
-                "scatters": True,
-                "overlaps": True,
-            }
-        )
-    )
-    models = job.run("auto_test.scatter_quadratic", 3, plans=str(plans), steps=24)
-    np.testing.assert_allclose(models, scatter_reference(24), atol=1e-5)
-
-
-def fine_tune_quadratic(plans, lr):
-    """Return this rank's model after each SGD step from a start that is long compared with the
-    updates.
-    """
-    model, models = torch.nn.ParameterList([torch.ones(300)]), []
-    with make_site(
-        model,
-        optimizer := torch.optim.SGD(model.parameters(), lr),
-        "auto",
-        schedule=f'auto(replay="{plans}")',
-    ):
-        for _ in range(120):
-            model[0].grad = model[0].detach() - torch.from_numpy(scatter_targets()[rank()])
-            optimizer.step()
-            models.append(model[0].tolist())
-    return models
-
-
-def fine_tune_reference(lr):
-    """Follow "The update rule" in docs/concepts/schedules.md, with a period of 3."""
-    targets = scatter_targets()
-    x, x0, e, q = (
-        np.ones_like(targets),
-        np.ones_like(targets),
-        np.zeros_like(targets),
-        np.zeros_like(targets),
-    )
-    shared, decay, models = np.ones_like(targets[0]), 0.99, []
-    for step in range(120):
-        x = x - lr * (x - targets)
-        if step % 3 == 0:
-            u, shared = x - x0, shared + q.mean(0)
-            e = decay * e + u
-            q = compress(e)
-            x = x0 = shared + 2 / 3 * q + 0.15 * e
-            if step == 0 or step // 3 % 16 == 15:
-                decay = 1 - 0.01 * np.minimum(
-                    1, np.linalg.norm(u, axis=1, keepdims=True) / (1e-3 * np.linalg.norm(shared))
-                )
-        models.append(x)
-    return np.stack(models, axis=1)
-
-
-@pytest.mark.parametrize("lr", [0.05, 1e-4])
-def test_the_residuals_decay_follows_the_documented_rule(tmp_path, lr):
-    plans = tmp_path / "run.jsonl"
-    plans.write_text(
-        json.dumps({"type": "period", "step": 0, "to": 3, "bits": TERNARY_BITS, "overlaps": True})
-    )
-    errors = np.abs(
-        job.run("auto_test.fine_tune_quadratic", 3, plans=str(plans), lr=lr)
-        - fine_tune_reference(lr)
-    )
-    assert np.quantile(errors, 0.9) < 1e-5  # rounding can flip the sign of a residual near zero
 
 
 def save_or_resume(plans, file):
@@ -352,28 +227,3 @@ def test_a_steady_update_reaches_the_final_model(step_s, backend):
     assert (
         0.9 < job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] < 1.05
     )
-
-
-def follow_steady_adam_update(lr):
-    """Return the rounds by which the shared model lags behind a steady update."""
-    torch.manual_seed(0)
-    model = torch.nn.ParameterList([torch.ones(1 << 14)])
-    optimizer = torch.optim.Adam(model.parameters(), lr)
-    with make_site(
-        model,
-        optimizer,
-        "auto",
-        schedule="every(1)",
-        global_codec="sparse(density=0.02, error_decay=1)",
-    ):
-        for _ in range(200):
-            model[0].grad = 1 + 0.01 * torch.randn(1 << 14)
-            optimizer.step()
-    return 200 - float(1 - model[0].detach().mean()) / lr
-
-
-def test_sparse_messages_anticipate_more_of_a_short_update():
-    (long, _), (short, _) = job.run_all(
-        [["auto_test.follow_steady_adam_update", {"lr": lr}] for lr in (2e-3, 1e-4)], 2
-    )
-    assert long - short == pytest.approx(0.3 * (50 - 50**0.5), abs=2)

@@ -90,7 +90,7 @@ def run_pass(kernels):
     vectors, moments, results = (
         torch.randn(4, len(span), generator=random),
         torch.rand(2, 100, generator=random),
-        torch.zeros(4),
+        torch.zeros(31),
     )
     moments[0, 3], moments[1, 5] = torch.nan, 0
     own, earlier = (
@@ -103,15 +103,18 @@ def run_pass(kernels):
         [earlier],
         1.7,
         0.9,
-        0.15,
         0.8,
+        0.15,
+        0.5,
         [Matrix(0, range(50, 10_050), 0.25, *moments)],
-        [440, 441, 11_000],
+        span[::400],
     )
-    send, cut = kernels.sender(update, [earlier], 0.1, results), layout.block_size
-    send(Piece(span[:cut], *vectors[:, :cut]))
-    send(Piece(span[cut:], *vectors[:3, cut:]))
-    return vectors, results
+    send = kernels.sender(update, results)
+    drift = vectors[3].bfloat16()
+    for part in (slice(layout.block_size), slice(layout.block_size, None)):
+        send(Piece(span[part], *vectors[:3, part], drift[part]))
+    assert torch.equal(vectors[0], vectors[1] + drift)
+    return vectors[1:], results, drift
 
 
 def compare_with_host(expected_name):
@@ -125,7 +128,9 @@ def compare_with_host(expected_name):
                 name,
                 len(values),
             )
-    torch.testing.assert_close(run_pass(kernels), run_pass(host), rtol=1e-5, atol=1e-5)
+    for actual, expected in zip(run_pass(kernels), run_pass(host)):
+        tolerance = max(1e-5, torch.finfo(expected.dtype).eps)
+        torch.testing.assert_close(actual, expected, rtol=tolerance, atol=1e-5)
     with selftest.process_group(CPU):
         assert selftest.matches_host("sparse(density=0.1)", 3001, CPU)
 
@@ -183,7 +188,7 @@ def test_triton_kernels_compile_without_fused_multiply_add(target, tmp_path, mon
         (kernel, tuple(map(mangle_type, arguments))): options
         for (kernel, *arguments), options in launch.call_args_list
     }
-    assert len(signatures) == 4
+    assert len(signatures) == 5
     for (kernel, types), options in signatures.items():
         source = triton.compiler.ASTSource(kernel, dict(zip(kernel.arg_names, types, strict=True)))
         compiled = triton.compile(source, GPUTarget(*target), options)
@@ -246,7 +251,6 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
     terms = (SparseTerm * 4)(
         *[SparseTerm(0, size, layout.group_size, layout.levels, 1, message.data_ptr())] * 4
     )
-    indices = (ctypes.c_size_t * 256)(*(i // 64 * size // 4 + i for i in range(256)))
     moments, parameters = torch.ones(2, 50257), list(module.parameters())
     matrices = (Rows * 2)(
         *(
@@ -261,13 +265,13 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             for k in (0, len(parameters) - 4)
         )
     )
-    for _ in range(2):  # the second round also removes the first one's lookahead
+    for _ in range(2):  # the first round fills caches
         request = Pass(
             own=terms,
             own_count=1,
             mean=terms,
             mean_count=4,
-            sample_indices=indices,
+            sample_stride=size // 256,
             sample_count=256,
             samples=samples.data_ptr(),
             matrices=matrices,

@@ -26,11 +26,12 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
         "cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("site", "shard")
     )
     model = torch.nn.Sequential(
-        *(
-            torch.nn.Embedding.from_pretrained(torch.ones(rows, 16), False)
-            for rows in (ROWS, 20, ROWS)
-        )
+        torch.nn.Linear(16, 20, bias=False),
+        torch.nn.Embedding(ROWS, 16),
+        torch.nn.Linear(16, ROWS, bias=False),
     )
+    for weights in model.parameters():
+        torch.nn.init.ones_(weights)
     if is_sharded:
         fully_shard(model, mesh=mesh["shard"])
     optimizer = torch.optim.Adam(model.parameters(), LR)
@@ -59,7 +60,7 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
 )
 def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(ranks, options):
     first, *others = job.run("row_weights_test.train_on_disjoint_tokens", ranks, **options)
-    embedding, hidden, output = first
+    hidden, embedding, output = first
     assert all(other == first for other in others)
     assert embedding + output == pytest.approx([STEPS] * 2 * ROWS, rel=0.15)
     assert hidden == pytest.approx([0] * 20, abs=1)

@@ -212,7 +212,7 @@ def fraction_of_small_updates_kept(method, **settings):
 
 def test_bf16_weights_keep_small_updates():
     sparse = (
-        'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2, error_decay=1)"\ndelay = 6\n'
+        'schedule = "every(6)"\nglobal_codec = "sparse(density=0.2)"\ndelay = 6\n'
         'delay_correction = "lookahead"'
     )
     cases = [{"method": method} for method in ("local", "delayed-local", "gossip", sparse)]

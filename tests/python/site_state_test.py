@@ -23,7 +23,7 @@ from tacit.torch._sites import _sharded
 SIZE, CHANGED = 200_000, slice(None, None, 997)
 # A message can carry all changed elements exactly, because they have one magnitude.
 EXACT = tacit.Recipe(
-    "auto", schedule="every(2)", rescale="none", global_codec="sparse(density=0.05, error_decay=1)"
+    "auto", schedule="every(2)", rescale="none", global_codec="sparse(density=0.05)"
 )
 
 
@@ -99,7 +99,9 @@ def run_random_rounds(weights, ranks):
         if len(buffers) % 3 == 0:
             state.run(PassKind.APPLY, Update.view_of(Pass(**mean)), model)
             mean = {}
-        send = Pass(own=own, own_count=slices, factor=1, decay=0.99, share=0.15, lead=0.5, **mean)
+        send = Pass(
+            own=own, own_count=slices, factor=1, decay=1, lead=0.5, share=0.25, keep=0.5, **mean
+        )
         state.run(PassKind.SEND, Update.view_of(send), model)
         mean = {"mean": own, "mean_count": slices}
     return weights

@@ -46,10 +46,7 @@ class Piece(ctypes.Structure):
         ("model", _pointer),
         ("shared", _pointer),
         ("residual", _pointer),
-        ("base", _pointer),
-        ("share", ctypes.c_float),
-        ("offsets", ctypes.POINTER(SparseTerm)),
-        ("offset_count", _size),
+        ("drift", _pointer),
     ]
 
 
@@ -86,9 +83,10 @@ class Pass(ctypes.Structure):
         ("matrix_count", _size),
         ("factor", ctypes.c_float),
         ("decay", ctypes.c_float),
-        ("share", ctypes.c_float),
         ("lead", ctypes.c_float),
-        ("sample_indices", ctypes.POINTER(_size)),
+        ("share", ctypes.c_float),
+        ("keep", ctypes.c_float),
+        ("sample_stride", _size),
         ("sample_count", _size),
         ("samples", _pointer),
         ("squared_norm", ctypes.c_double),

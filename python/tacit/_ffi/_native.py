@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 8
+ABI = 9
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 

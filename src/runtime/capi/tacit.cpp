@@ -8,6 +8,7 @@
 #include <filesystem>
 #include <nlohmann/json.hpp>
 #include <optional>
+#include <sstream>
 #include <string>
 #include <type_traits>
 #include <utility>
@@ -34,6 +35,7 @@ struct tacit_session {
   std::optional<tacit::ExternalLoop> loop;
   tacit::ModelDownload::Progress download;
   std::string stats, job_status;
+  std::string embeddings;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
   std::optional<tacit_network> network;
@@ -139,6 +141,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   tacit::RunOptions& options = settings.options;
   if (key == "backend") return void(settings.backend = value);
   if (key == "output_dir") return void(options.output_dir = value);
+  if (key == "embeddings") return void(session.embeddings = value);
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
   if (key == "min_sites") return parse_count(key, value, settings.min_sites);
@@ -167,11 +170,17 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
 
 tacit::Layout layout_of(const tacit::BoundTensors& tensors) {
   tacit::Layout layout;
-  for (const tacit::BoundTensor& tensor : tensors) {
-    layout.add(tensor.name, tensor.rows, tensor.columns);
-    layout.tensors.back().is_embedding = tensor.name.find("embed") != std::string::npos;
-  }
+  for (const tacit::BoundTensor& tensor : tensors) layout.add(tensor.name, tensor.rows, tensor.columns);
   return layout;
+}
+
+void mark_embeddings(const std::string& names, tacit::Layout& layout) {
+  std::istringstream list(names);
+  for (std::string name; std::getline(list, name, ',');) {
+    const auto tensor = std::ranges::find(layout.tensors, name, &tacit::TensorInfo::name);
+    if (tensor == layout.tensors.end()) fail("embeddings: there is no parameter named '{}'", name);
+    tensor->is_embedding = true;
+  }
 }
 
 // The backend of the last session that ended successfully. The next session reuses its connections.
@@ -247,6 +256,7 @@ void start(tacit_session& session) {
   tacit::LoopSettings& settings = session.settings;
   const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
   settings.layout = layout_of(parameters);
+  mark_embeddings(session.embeddings, settings.layout);
   settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;

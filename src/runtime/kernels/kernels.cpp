@@ -79,49 +79,6 @@ void AccumulateResidual(float* residual, const float* input, std::size_t size, f
   });
 }
 
-// This function and the next run on consecutive tiles, and together prefetch the following one.
-double AccumulateChange(const Change& change, float* residual, float factor, float decay) {
-  float* const after = change.after.data;
-  const float* const before = change.before.data;
-  const float share = change.share;
-  const auto accumulate = [&](auto d, std::size_t i) HWY_ATTR {
-    const auto held = hn::LoadU(d, residual + i);
-    const auto difference =
-        hn::Sub(hn::LoadU(d, after + i), add_product(hn::LoadU(d, before + i), hn::Set(d, share), held));
-    const auto scaled = hn::Mul(hn::Set(d, factor), difference);
-    hn::StoreU(add_product(scaled, hn::Set(d, decay), held), d, residual + i);
-    hn::StoreU(difference, d, after + i);
-    return difference;
-  };
-  return tree_reduce(
-      change.after.size,
-      [&](auto d, std::size_t i) HWY_ATTR {
-        const auto difference = hn::PromoteTo(d, accumulate(hn::Rebind<float, decltype(d)>(), i));
-        return hn::Mul(difference, difference);
-      },
-      [&](std::size_t i) HWY_ATTR {
-        const double difference = hn::GetLane(accumulate(hn::CappedTag<float, 1>(), i));
-        return difference * difference;
-      },
-      [&, size = change.after.size](std::size_t i) HWY_ATTR {
-        hwy::Prefetch(after + size + i);
-        hwy::Prefetch(before + size + i);
-      });
-}
-
-void RestartChange(const Change& change, float* residual, float lead) {
-  float* const after = change.after.data;
-  const float* const before = change.before.data;
-  const float share = change.share;
-  const std::size_t size = change.after.size;
-  for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
-    hwy::Prefetch(residual + size + i);
-    const auto held = add_product(hn::LoadU(d, residual + i), hn::Set(d, -lead), hn::LoadU(d, after + i));
-    hn::StoreU(add_product(hn::LoadU(d, before + i), hn::Set(d, share), held), d, after + i);
-    hn::StoreU(held, d, residual + i);
-  });
-}
-
 void Divide(float* x, std::size_t size, float divisor) {
   for_each_vector(size, [&](auto d, std::size_t i) HWY_ATTR {
     hn::StoreU(hn::Div(hn::LoadU(d, x + i), hn::Set(d, divisor)), d, x + i);
@@ -189,8 +146,6 @@ namespace tacit::kernels {
 
 HWY_EXPORT(Combine);
 HWY_EXPORT(AccumulateResidual);
-HWY_EXPORT(AccumulateChange);
-HWY_EXPORT(RestartChange);
 HWY_EXPORT(Divide);
 HWY_EXPORT(Dot);
 HWY_EXPORT(SquaredDistance);
@@ -294,14 +249,6 @@ double squared_distance(Buffer a, Buffer b) {
 
 bool all_finite(Buffer a) {
   return std::isfinite(max_abs(a.span()));
-}
-
-double accumulate_change(const Change& change, Buffer residual, float factor, float decay) {
-  return HWY_DYNAMIC_DISPATCH(AccumulateChange)(change, residual.data, factor, decay);
-}
-
-void restart_change(const Change& change, Buffer residual, float lead) {
-  HWY_DYNAMIC_DISPATCH(RestartChange)(change, residual.data, lead);
 }
 
 }  // namespace tacit::ops

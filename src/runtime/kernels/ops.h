@@ -17,12 +17,6 @@ struct Term {
   Buffer buffer;
 };
 
-// The change of a model: after - (before + share * residual).
-struct Change {
-  Buffer after, before;
-  float share;
-};
-
 // All buffers passed to one call have the same size. Results are independent of the SIMD width: each product
 // and sum is rounded separately in the given order, and reductions use TreeSum.
 namespace ops {
@@ -41,10 +35,6 @@ void mean(std::span<const Buffer> inputs, std::span<const Buffer> outputs);
 [[nodiscard]] double dot(Buffer a, Buffer b);
 [[nodiscard]] double squared_distance(Buffer a, Buffer b);
 [[nodiscard]] bool all_finite(Buffer a);
-// residual = factor * change + decay * residual. Stores the change in `after` and returns its squared norm.
-double accumulate_change(const Change& change, Buffer residual, float factor, float decay);
-// Subtracts lead * after from the residual, and then sets `after` so that the change is zero.
-void restart_change(const Change& change, Buffer residual, float lead);
 
 }  // namespace ops
 }  // namespace tacit

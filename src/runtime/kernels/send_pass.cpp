@@ -3,11 +3,98 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <cstdint>
 
 #include "kernels/ops.h"
 #include "kernels/sparse_blocks.h"
 
+#define HWY_DISABLED_TARGETS (HWY_SSSE3 | HWY_SSE4 | HWY_AVX3_DL)
+#undef HWY_TARGET_INCLUDE
+#define HWY_TARGET_INCLUDE "kernels/send_pass.cpp"
+#include <hwy/foreach_target.h>
+
+#include "kernels/loops-inl.h"
+
+// These loops run in order on one tile, and together prefetch the following one. Between them, `model` holds
+// intermediate results.
+HWY_BEFORE_NAMESPACE();
+namespace tacit::kernels::HWY_NAMESPACE {
+
+template <class D>
+HWY_INLINE hn::Vec<D> scaled(D d, float weight, hn::Vec<D> values) {
+  return hn::Mul(hn::Set(d, weight), values);
+}
+
+// Returns the model that the last pass has written.
+template <class D>
+HWY_INLINE hn::Vec<D> load_start(D d, const tacit_piece& tile, std::size_t i) {
+  const auto drift = hn::LoadU(hn::Rebind<std::uint16_t, D>(), tile.drift + i);
+  const auto bits = hn::ShiftLeft<16>(hn::PromoteTo(hn::RebindToUnsigned<D>(), drift));
+  return hn::Add(hn::LoadU(d, tile.shared + i), hn::BitCast(d, bits));
+}
+
+// Replaces the model with its change, adds a multiple of that to the residual, and returns its squared norm.
+double TakeChange(tacit_piece tile, float weight, float decay) {
+  const auto take = [&](auto d, std::size_t i) HWY_ATTR {
+    const auto change = hn::Sub(hn::LoadU(d, tile.model + i), load_start(d, tile, i));
+    const auto residual = scaled(d, decay, hn::LoadU(d, tile.residual + i));
+    hn::StoreU(hn::Add(residual, scaled(d, weight, change)), d, tile.residual + i);
+    hn::StoreU(change, d, tile.model + i);
+    return change;
+  };
+  return tree_reduce(
+      tile.size,
+      [&](auto d, std::size_t i) HWY_ATTR {
+        const auto change = hn::PromoteTo(d, take(hn::Rebind<float, decltype(d)>(), i));
+        return hn::Mul(change, change);
+      },
+      [&](std::size_t i) HWY_ATTR {
+        const double change = hn::GetLane(take(hn::CappedTag<float, 1>(), i));
+        return change * change;
+      },
+      [&](std::size_t i) HWY_ATTR {
+        hwy::Prefetch(tile.model + tile.size + i);
+        hwy::Prefetch(tile.drift + tile.size + i);
+      });
+}
+
+// Removes the lead from the residual, and restores the model with the update and its share of the residual.
+void RestoreModel(tacit_piece tile, float factor, float lead, float share) {
+  for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
+    hwy::Prefetch(tile.residual + tile.size + i);
+    const auto update = scaled(d, factor, hn::LoadU(d, tile.model + i));
+    const auto residual = hn::Sub(hn::LoadU(d, tile.residual + i), scaled(d, lead, update));
+    const auto step = hn::Add(update, scaled(d, share, residual));
+    hn::StoreU(hn::Add(step, load_start(d, tile, i)), d, tile.model + i);
+    hn::StoreU(residual, d, tile.residual + i);
+  });
+}
+
+// Keeps a fraction of the model's distance from the shared model, rounded to the nearest even bfloat16.
+void PullModel(tacit_piece tile, float keep) {
+  for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
+    const hn::RebindToUnsigned<decltype(d)> du;
+    const hn::Rebind<std::uint16_t, decltype(d)> narrow;
+    hwy::Prefetch(tile.shared + tile.size + i);
+    const auto shared = hn::LoadU(d, tile.shared + i);
+    const auto bits = hn::BitCast(du, scaled(d, keep, hn::Sub(hn::LoadU(d, tile.model + i), shared)));
+    const auto is_odd = hn::And(hn::ShiftRight<16>(bits), hn::Set(du, 1));
+    const auto drift = hn::ShiftRight<16>(hn::Add(bits, hn::Add(is_odd, hn::Set(du, 0x7FFF))));
+    hn::StoreU(hn::TruncateTo(narrow, drift), narrow, tile.drift + i);
+    hn::StoreU(hn::Add(shared, hn::BitCast(d, hn::ShiftLeft<16>(drift))), d, tile.model + i);
+  });
+}
+
+}  // namespace tacit::kernels::HWY_NAMESPACE
+HWY_AFTER_NAMESPACE();
+
+#if HWY_ONCE
 namespace tacit::kernels {
+
+HWY_EXPORT(TakeChange);
+HWY_EXPORT(RestoreModel);
+HWY_EXPORT(PullModel);
+
 namespace {
 
 // All steps run on one tile before the next, so that only the first one waits for memory.
@@ -17,53 +104,60 @@ void add_terms(std::span<const tacit_sparse_term> terms, std::size_t first, Buff
   for (const tacit_sparse_term& term : terms) add_blocks(term, first, sum);
 }
 
-// Adds factor * (row weight - 1) * change to the residual.
-void weight_rows(const tacit_pass& pass, std::size_t offset, Buffer change, Buffer residual) {
-  for (const auto& [tensor, first, rows, columns, share, others, own] :
-       std::span(pass.matrices, pass.matrix_count)) {
-    const std::size_t end = std::min(offset + change.size, first + rows * columns);
-    for (std::size_t begin = std::max(offset, first); begin < end;) {
+// Weights the rows of the change, also in the `multiple` of it that the residual contains.
+void weight_rows(std::span<const tacit_rows> matrices, const tacit_piece& tile, float multiple) {
+  for (const auto& [tensor, first, rows, columns, share, others, own] : matrices) {
+    const std::size_t end = std::min(tile.first + tile.size, first + rows * columns);
+    for (std::size_t begin = std::max(tile.first, first); begin < end;) {
       const std::size_t row = (begin - first) / columns;
-      const Chunk part{begin - offset, std::min(end, first + (row + 1) * columns) - begin};
+      const std::size_t size = std::min(end, first + (row + 1) * columns) - begin;
+      const Buffer change{tile.model + (begin - tile.first), size};
+      const Buffer residual{tile.residual + (begin - tile.first), size};
       const float weight = std::sqrt(own[row] / (share * own[row] + (1 - share) * others[row]));
-      const Term excess{pass.factor * (weight - 1), part.of(change)};
-      if (weight > 0) ops::combine(part.of(residual), std::array{Term{1, part.of(residual)}, excess});
-      begin += part.size;
+      if (weight > 0) {
+        ops::combine(residual, std::array{Term{1, residual}, Term{multiple * (weight - 1), change}});
+        ops::combine(change, std::array{Term{weight, change}});
+      }
+      begin += size;
     }
   }
 }
 
-void take_samples(const tacit_pass& pass, std::size_t first, Buffer change) {
-  for (std::size_t k = 0; k < pass.sample_count; ++k) {
-    if (const std::size_t i = pass.sample_indices[k] - first; i < change.size)
-      pass.samples[k] = change.data[i];
-  }
+void take_samples(const tacit_pass& pass, const tacit_piece& tile) {
+  if (pass.sample_count == 0) return;
+  const std::size_t stride = pass.sample_stride;
+  const std::size_t end = std::min(pass.sample_count, (tile.first + tile.size + stride - 1) / stride);
+  for (std::size_t k = (tile.first + stride - 1) / stride; k < end; ++k)
+    pass.samples[k] = tile.model[k * stride - tile.first];
+}
+
+double send_tile(const tacit_pass& pass, const tacit_piece& tile) {
+  const std::span own(pass.own, pass.own_count);
+  const float multiple = pass.factor * (1 + pass.lead);
+  const double squared_norm = HWY_DYNAMIC_DISPATCH(TakeChange)(tile, multiple, pass.decay);
+  take_samples(pass, tile);
+  weight_rows({pass.matrices, pass.matrix_count}, tile, multiple);
+  for (const tacit_sparse_term& term : own) encode_blocks(term, tile.first, {tile.residual, tile.size});
+  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass.factor, pass.lead, pass.share);
+  add_terms(own, tile.first, {tile.model, tile.size});
+  add_terms({pass.mean, pass.mean_count}, tile.first, {tile.shared, tile.size});
+  HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);
+  return squared_norm;
 }
 
 }  // namespace
 
 double send_piece(const tacit_pass& pass, const tacit_piece& piece) {
-  const std::span own(pass.own, pass.own_count);
-  const std::size_t block = own.empty() ? 1 : SparseFormat{own[0].group_size}.block_size();
+  const std::size_t block = pass.own_count == 0 ? 1 : SparseFormat{pass.own->group_size}.block_size();
   const std::size_t stride = std::max(block, tile_size / block * block);
-  const bool has_samples = std::ranges::any_of(std::span(pass.sample_indices, pass.sample_count),
-                                               [&](std::size_t i) { return i - piece.first < piece.size; });
   double squared_norm = 0;
   for (std::size_t done = 0; done < piece.size; done += stride) {
-    const std::size_t first = piece.first + done, size = std::min(stride, piece.size - done);
-    const Buffer x{piece.model + done, size}, shared{piece.shared + done, size},
-        residual{piece.residual + done, size};
-    add_terms({piece.offsets, piece.offset_count}, first, x);
-    squared_norm += ops::accumulate_change({x, {piece.base + done, size}, piece.share}, residual,
-                                           pass.factor + pass.lead, pass.decay);
-    weight_rows(pass, first, x, residual);
-    if (has_samples) take_samples(pass, first, x);
-    for (const tacit_sparse_term& term : own) encode_blocks(term, first, residual);
-    add_terms({pass.mean, pass.mean_count}, first, shared);
-    ops::restart_change({x, shared, pass.share}, residual, pass.lead);
-    add_terms(own, first, x);
+    squared_norm +=
+        send_tile(pass, {piece.first + done, std::min(stride, piece.size - done), piece.model + done,
+                         piece.shared + done, piece.residual + done, piece.drift + done});
   }
   return squared_norm;
 }
 
 }  // namespace tacit::kernels
+#endif

@@ -1,67 +1,28 @@
 #include "method/lookahead_round.h"
 
-#include <tuple>
-
+#include "kernels/float16.h"
 #include "kernels/send_pass.h"
 
 namespace tacit {
-namespace {
-
-// The multiple of its residual that a node trains with, per unit of planned_reliance(). Its gradients then
-// react to an update before that has been sent, so that the residual does not overshoot. More than this lets
-// the models drift apart.
-constexpr float residual_share = 0.15F;
-
-// The residual becomes stale as the model moves. If updates are shorter than this fraction of the model, as
-// in fine-tuning, it decays proportionally more slowly.
-constexpr double full_decay_update = 1e-3;
-constexpr long rounds_per_measurement = 16;
-
-// Because of its share in the model, the residual can fade more slowly. That matters only if updates are
-// long.
-float residual_decay(double error_decay, double decay_speed, bool has_share) {
-  constexpr double slowdown = 5;
-  const double fraction = std::max(1 / slowdown, has_share ? 0 : decay_speed * decay_speed);
-  return static_cast<float>(1 - decay_speed * (1 - error_decay) * fraction);
-}
-
-}  // namespace
 
 LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
-    : node_(node), scalars_(scalars), rows_(node), all_reduce_(node, rows_) {}
+    : node_(node), scalars_(scalars), samples_(node.layout.size()), rows_(node), all_reduce_(node, rows_) {}
 
 void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
-// The residual of sparse messages is large and old, so a node must not rely on it.
-float LookaheadRound::planned_freshness() const {
-  return 60 / static_cast<float>(all_reduce_.next_format().group_size);
-}
-
-float LookaheadRound::planned_reliance() const {
-  return std::clamp(planned_freshness(), 1.0F, scalars_.scale().reliance());
-}
-
-// A node uses its own message as an estimate of each mean that has not arrived yet: one, or two if rounds are
-// pipelined. Over a few steps, updates keep their direction, so it extrapolates, less so with a larger share
-// of the residual. A long update is mostly the node's own noise.
-float LookaheadRound::planned_lookahead() const {
-  if (!is_delayed_) return 1;
-  if (node_.rounds.slicing() == Slicing::pipelined) return 2;
+LookaheadRound::Weights LookaheadRound::planned_weights() const {
   const DelayTiming& timing = node_.schedule.delay_timing();
-  const auto steps = static_cast<float>(timing.due_step - timing.sent_step);
-  return std::max(0.6F, (1 + 1 / planned_reliance()) / steps);
-}
-
-// An element waits in the residual for longer the larger its group is. That lag makes training oscillate, so
-// a message anticipates some rounds of the current update. Short updates keep their direction for more
-// rounds. The lead must not grow as the learning rate decays, or its noise would remain in the final model.
-// SGD could diverge from any lead.
-float LookaheadRound::planned_lead() const {
-  if (!is_delayed_ || !node_.method.inner->normalizes_updates()) return 0;
-  const auto group_size = static_cast<float>(all_reduce_.next_format().group_size);
-  return 0.3F * std::min((std::sqrt(group_size) - 1) / speed(), group_size - 1);
+  const auto steps = static_cast<float>(is_delayed_ ? timing.due_step - timing.sent_step : 1);
+  const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
+  const double max_lead = 2 * (std::sqrt(all_reduce_.next_format().group_size) - 1) / steps;
+  return {.factor = scalars_.scale().factor(),
+          .decay = static_cast<float>(node_.method.global_codec->error_decay),
+          .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
+          .share = all_reduce_.own_share(),
+          .keep = is_delayed_ ? 0.5F : 0,
+          .lookahead = rounds_in_flight / std::sqrt(steps)};
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
@@ -72,24 +33,15 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   withholds_ = false;
 
   begin_message();
-  float lookahead = planned_lookahead();
-  const bool blocks = node_.rounds.message.bits > 0 && !node_.rounds.message.overlaps;
-  const float decay = residual_decay(node_.method.global_codec->error_decay, decay_speed_, !blocks);
-  const float factor = scalars_.scale().factor(planned_freshness() / speed());
-  const float share = residual_share * planned_reliance();
-  const UpdateScale::Update update = take_update({factor, decay, share, lookahead, factor * planned_lead()});
+  const UpdateScale::Update update = take_update(planned_weights());
   // The last node to send may have received the previous round before its own messages had arrived.
   scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
   has_begun_ = has_mean_ = false;
   const CoalescingScope coalescing(node_.engine);  // the update's norm travels with its message
   if (!accepts(update)) all_reduce_.clear_message();
-  if (node_.update_rejected || scalars_.next_weight() == 0) lookahead = 0;
-  if (lookahead > 0 && measures_update()) measure_decay_speed(update.squared_norm);
-  lookahead_ = lookahead;
-  share_ = share;
+  is_sent_ = true;
   scalars_.open(update);
   all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
-  if (is_delayed_) all_reduce_.charge_own_message();
   const bool is_planned = node_.rounds.message.bits > 0;
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
 }
@@ -102,7 +54,7 @@ void LookaheadRound::commit_update() {
   node_.engine.reproduce("bits", {&bits, 1});
   if (std::isfinite(bits)) return commit_sparse_update(bits);
   const bool withheld = std::exchange(withholds_, false);
-  const bool is_accepted = accepts(take_update({1, withheld ? 1.0F : 0.0F, 1, 0}));
+  const bool is_accepted = accepts(take_update({.decay = withheld ? 1.0F : 0.0F}));
   scalars_.open({});
   committed_s_ = node_.engine.now();
   if (!is_accepted || (scalars_.weight() == 0 && !withheld)) return;
@@ -113,6 +65,7 @@ void LookaheadRound::commit_update() {
   }
   ops::combine(node_.buffers.anchor,
                std::array{Term{1, node_.buffers.anchor}, Term{1, node_.buffers.model_residual}});
+  node_.parameters.assign(node_.buffers.anchor);
   node_.clear_residuals();
 }
 
@@ -131,7 +84,8 @@ void LookaheadRound::commit_sparse_update(double bits) {
   const double now_s = node_.engine.now();
   const bool encodes = bits >= codec::sparse::min_bits;
   if (encodes) all_reduce_.begin(bits, Slicing::none);
-  const bool is_accepted = accepts(take_update({1, withholds_ ? 1.0F : 0.0F, 1, encodes ? 1.0F : 0.0F}));
+  const bool is_accepted =
+      accepts(take_update({.decay = withholds_ ? 1.0F : 0.0F, .lookahead = encodes ? 1.0F : 0.0F}));
   scalars_.open({});
   withholds_ = is_accepted && (withholds_ || scalars_.weight() > 0);
   if (!is_accepted || scalars_.weight() == 0) return;
@@ -145,21 +99,23 @@ void LookaheadRound::commit_sparse_update(double bits) {
 
 UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   using Terms = SparseAllReduce::Terms;
-  UpdateScale::Sampler sampler(node_.layout.size(), node_.keys(Channel::average, node_.batch.step).shared);
-  if (scalars_.next_weight() == 0) weights = {0, 1, 0, 0};
+  if (scalars_.next_weight() == 0) weights = {.factor = 0};
   tacit_pass pass =
       make_pass(TACIT_PASS_SEND, weights.lookahead > 0 ? all_reduce_.next_terms(weights.lookahead) : Terms(),
                 has_mean_ ? all_reduce_.mean_terms() : Terms());
-  std::tie(pass.factor, pass.decay, pass.share, pass.lead) =
-      std::tie(weights.factor, weights.decay, weights.share, weights.lead);
-  pass.matrices = rows_.matrices().data();
-  pass.matrix_count = rows_.matrices().size();
-  pass.sample_indices = sampler.indices().data();
-  pass.sample_count = sampler.indices().size();
-  pass.samples = sampler.values();
+  pass.factor = weights.factor;
+  pass.decay = weights.decay;
+  pass.lead = weights.lead;
+  pass.share = weights.share;
+  pass.keep = weights.keep;
+  const std::span matrices = rows_.matrices(all_reduce_.own_share());
+  pass.matrices = matrices.data();
+  pass.matrix_count = matrices.size();
+  samples_.request(pass);
   const double squared_norm =
       node_.config.is_external ? run_in_storage(pass).squared_norm : run_on_parameters(pass);
-  return {squared_norm, sampler.project()};
+  const Key key = node_.keys(Channel::average, node_.batch.step).shared;
+  return {squared_norm, UpdateScale::project(samples_.latest(), key)};
 }
 
 // Undoes an update that must not be sent.
@@ -170,7 +126,9 @@ bool LookaheadRound::accepts(const UpdateScale::Update& update) {
   } else {
     node_.parameters.assign(node_.buffers.anchor);
     node_.clear_residuals();
+    clear_drift();
   }
+  samples_.clear();
   return false;
 }
 
@@ -196,50 +154,39 @@ tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) const {
   return pass;
 }
 
-// The first update may be at the start of a warm-up, and would then make the lead too long.
-bool LookaheadRound::measures_update() const {
-  if (peak_speed_ == 0 && !node_.method.inner->normalizes_updates()) return true;
-  return (node_.average_count + 1) % rounds_per_measurement == 0;
+unsigned short* LookaheadRound::drift_of(Chunk chunk) const {
+  return reinterpret_cast<unsigned short*>(node_.buffers.drift.data) + chunk.offset;
 }
 
-void LookaheadRound::measure_decay_speed(double squared_update) {
-  const double length = std::sqrt(squared_update),
-               full = full_decay_update * std::sqrt(anchor_squared_norm());
-  decay_speed_ = length < full ? length / full : 1;
-  peak_speed_ = std::max(peak_speed_, decay_speed_);
+void LookaheadRound::clear_drift() {
+  std::ranges::fill(std::as_writable_bytes(node_.buffers.drift.span()), std::byte{});
 }
 
-// Describes the update since the last round. It may change `visit.x`.
-Change LookaheadRound::change_of(const Parameters::Visit& visit) {
-  const Buffer anchor = visit.chunk.of(node_.buffers.anchor);
-  const auto lookahead = static_cast<float>(lookahead_);
-  const float share = lookahead > 0 ? static_cast<float>(share_) : 0;
-  if (!node_.parameters.has_16_bit_tensors()) {
-    if (lookahead > 0) all_reduce_.add_sent(visit.chunk, -lookahead, visit.x);
-    return {visit.x, anchor, share};
-  }
-  ops::combine(visit.scratch,
-               std::array{Term{1, anchor}, Term{share, visit.chunk.of(node_.buffers.model_residual)}});
-  if (lookahead > 0) all_reduce_.add_sent(visit.chunk, lookahead, visit.scratch);
-  node_.parameters.round_as_stored(visit.chunk, visit.scratch);
-  return {visit.x, visit.scratch, 0};
+// Computes the model that the last pass has written, before any rounding to 16 bits.
+void LookaheadRound::load_start(Chunk chunk, Buffer start) const {
+  kernels::unpack(DType::bf16, reinterpret_cast<std::byte*>(drift_of(chunk)), start.size, start.data);
+  ops::combine(start, std::array{Term{1, chunk.of(node_.buffers.anchor)}, Term{1, start}});
 }
 
-void LookaheadRound::keep_only_change(const Parameters::Visit& visit) {
-  const auto [after, before, share] = change_of(visit);
-  const Buffer residual = visit.chunk.of(node_.buffers.model_residual);
-  ops::combine(visit.x, std::array{Term{1, after}, Term{-1, before}, Term{-share, residual}});
+void LookaheadRound::keep_only_change(const Parameters::Visit& visit) const {
+  load_start(visit.chunk, visit.scratch);
+  if (node_.parameters.has_16_bit_tensors()) node_.parameters.round_as_stored(visit.chunk, visit.scratch);
+  ops::combine(visit.x, std::array{Term{1, visit.x}, Term{-1, visit.scratch}});
 }
 
 // Returns the squared norm of the update.
 double LookaheadRound::run_on_parameters(const tacit_pass& pass) {
   rows_.measure();
   const auto encode_chunk = [&](const Parameters::Visit& visit) {
-    const auto [x, base, share] = change_of(visit);
-    const Buffer anchor = visit.chunk.of(node_.buffers.anchor),
-                 residual = visit.chunk.of(node_.buffers.model_residual);
-    return kernels::send_piece(
-        pass, {visit.chunk.offset, x.size, x.data, anchor.data, residual.data, base.data, share, nullptr, 0});
+    const Chunk chunk = visit.chunk;
+    if (node_.parameters.has_16_bit_tensors()) {  // their rounding error is not a change
+      keep_only_change(visit);
+      load_start(chunk, visit.scratch);
+      ops::combine(visit.x, std::array{Term{1, visit.x}, Term{1, visit.scratch}});
+    }
+    return kernels::send_piece(pass,
+                               {chunk.offset, chunk.size, visit.x.data, chunk.of(node_.buffers.anchor).data,
+                                chunk.of(node_.buffers.model_residual).data, drift_of(chunk)});
   };
   if (is_local_)
     return node_.parameters.pass(node_.parameters.all(), Parameters::Access::update, encode_chunk);
@@ -249,8 +196,7 @@ double LookaheadRound::run_on_parameters(const tacit_pass& pass) {
 bool LookaheadRound::receive() {
   if (is_local_) return true;
   const double begin_s = busy_s();
-  const float slice_decay = residual_decay(node_.method.global_codec->error_decay, decay_speed_, false);
-  const bool is_complete = all_reduce_.receive(slice_decay);
+  const bool is_complete = all_reduce_.receive();
   scalars_.cost.codec_s += busy_s() - begin_s;
   scalars_.cost.received_s = all_reduce_.received_s();
   scalars_.cost.confirmed_s = all_reduce_.confirmed_s();
@@ -271,7 +217,7 @@ void LookaheadRound::apply() {
           codec::sparse::apply_cost.copied_bytes(static_cast<double>(node_.layout.size()), 0));
       scalars_.cost.codec_s += busy_s() - begin_s;
     }
-    drop_lookahead();
+    is_sent_ = false;
     all_reduce_.release();
   }
   ++node_.average_count;
@@ -291,15 +237,17 @@ void LookaheadRound::apply_mean() {
     all_reduce_.add_mean(visit.chunk, anchor);
     is_delayed_ ? ops::combine(x, std::array{Term{1, anchor}, Term{1, x}}) : ops::copy(anchor, x);
   });
+  if (is_delayed_) clear_drift();
 }
 
 // A pipelined round also carried the previous round's mean, for which the message is the best estimate.
 void LookaheadRound::roll_back() {
-  if (lookahead_ == 0) return;
+  if (!is_sent_) return;
+  is_sent_ = false;
   const float lost_rounds = all_reduce_.sent_slicing() == Slicing::pipelined ? 2 : 1;
   if (node_.config.is_external) {
     run_in_storage(make_pass(TACIT_PASS_APPLY, all_reduce_.sent_terms(lost_rounds)));
-    return drop_lookahead();
+    return;
   }
   node_.parameters.pass(
       node_.parameters.all(), Parameters::Access::update, [&](const Parameters::Visit& visit) {
@@ -307,18 +255,17 @@ void LookaheadRound::roll_back() {
         ops::combine(visit.x, std::array{Term{1, visit.chunk.of(node_.buffers.anchor)}, Term{1, visit.x}});
         all_reduce_.add_sent(visit.chunk, lost_rounds, visit.chunk.of(node_.buffers.model_residual));
       });
-  drop_lookahead();
+  clear_drift();
 }
 
 void LookaheadRound::discard() {
-  drop_lookahead();
+  is_sent_ = false;
+  clear_drift();
   all_reduce_.release();
   all_reduce_.clear_residual();
 }
 
 void LookaheadRound::serialize_local(Archive& archive) {
-  archive.scalar("decay_speed", decay_speed_);
-  archive.scalar("peak_speed", peak_speed_);
   if (!node_.config.is_external) return;
   archive.scalar("withholds", withholds_);
   // The membership may have changed because the source of a download has failed.
@@ -328,13 +275,13 @@ void LookaheadRound::serialize_local(Archive& archive) {
 
 void LookaheadRound::serialize(Archive& archive) {
   serialize_local(archive);
+  samples_.serialize(archive);
   rows_.serialize(archive);
   all_reduce_.serialize(archive);
 }
 
 void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
-  archive.scalar("lookahead", lookahead_);
-  archive.scalar("share", share_);
+  is_sent_ = true;
   is_delayed_ = true;
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
   all_reduce_.load_message(archive);

@@ -112,8 +112,8 @@ void Node::begin(long step) {
   store_model();
 }
 
-void Node::drop_lookahead() {
-  if (lookahead_) lookahead_->drop_lookahead();
+void Node::clear_drift() {
+  if (lookahead_) lookahead_->clear_drift();
 }
 
 void Node::open_gradients(const Batch& batch) {

@@ -122,7 +122,7 @@ class Node {
   [[nodiscard]] double mass() const { return context_.mass; }
 
   // Reports that a training script continues from shared_model() instead of its own model.
-  void drop_lookahead();
+  void clear_drift();
 
   // Checkpoints (node_state.cpp).
 

@@ -41,6 +41,7 @@ bool receives_reference(const Method& method, BufferConfig config) {
 }
 
 std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& layout) {
+  if (kind == BufferKind::drift) return (layout.size() + 1) / 2;
   if ((kind != BufferKind::delayed_round && kind != BufferKind::result) || method.gossips())
     return layout.size();
   std::size_t size = 0;
@@ -80,6 +81,7 @@ void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffe
     visit("reference", scratch, buffers.reference);
   if (method.gradients->needs_error_feedback) visit("residual.gradient", residual, buffers.gradient_residual);
   if (method.global_codec->needs_error_feedback) visit("residual.model", residual, buffers.model_residual);
+  if (method.looks_ahead) visit("drift", drift, buffers.drift);
   if (is_choco) {
     visit("choco.public_copy", gossip_state, buffers.public_copy);
     visit("choco.neighbor_average", gossip_state, buffers.neighbor_average);

@@ -19,7 +19,7 @@ struct BufferConfig {
   bool in_storage = false;  // the parameters are only in a training script's tensors; see Parameters
   bool keeps_reference = false;  // see NodeBuffers::reference
   bool owns_memory = false;      // the buffers need not come from the engine, so they can outlive it
-  bool is_external = false;      // the storage holds the anchor and the residual
+  bool is_external = false;      // the storage holds the anchor, the residual and the drift
 };
 
 struct NodeBuffers {
@@ -39,6 +39,7 @@ struct NodeBuffers {
   // anchor serves that purpose, and it completes 16-bit parameters. It may be the same buffer as `received`.
   Buffer reference;
   Buffer gradient_residual, model_residual;  // error feedback of biased codecs
+  Buffer drift;                              // lookahead: two bfloat16 values per element; see tacit_pass
   // CHOCO-SGD: this node's model as its neighbors know it, and the weighted average of the public copies of
   // this node and its neighbors.
   Buffer public_copy, neighbor_average;
@@ -68,6 +69,7 @@ enum class BufferKind : unsigned char {
   inner_state,
   outer_state,
   residual,       // error feedback
+  drift,          // of the parameters from the anchor, while a lookahead round is in flight
   gossip_state,   // relative to this node's neighbors
   delayed_round,  // holds the model that a round in flight has sent
   result,         // of a round; DelayedRound saves it if necessary

@@ -23,13 +23,15 @@ Parameters::Parameters(const Layout& layout, ModelStorage* storage, const NodeBu
       max_chunk_size_(storage == nullptr || storage->is_direct() ? host_chunk_size : device_chunk_size),
       workspaces_(
           static_cast<std::size_t>(storage != nullptr && storage->is_direct() ? storage->threads() : 1)) {
-  if (storage == nullptr) return;
-  const std::size_t size = std::min(max_chunk_size_, layout.size()), spare = has_16_bit_tensors_ ? size : 0;
+  const std::size_t size = std::min(max_chunk_size_, layout.size());
+  const std::size_t staged = storage == nullptr ? 0 : size;
+  const std::size_t spare = has_16_bit_tensors_ || buffers.drift.size > 0 ? size : 0;
+  if (staged + spare == 0) return;
   for (Workspace& workspace : workspaces_) {
-    workspace.memory = ops::allocate((size + spare) * sizeof(float));
-    const Buffer both{reinterpret_cast<float*>(workspace.memory.get()), size + spare};
-    workspace.staging = both.slice(0, size);
-    workspace.scratch = both.slice(size, spare);
+    workspace.memory = ops::allocate((staged + spare) * sizeof(float));
+    const Buffer both{reinterpret_cast<float*>(workspace.memory.get()), staged + spare};
+    workspace.staging = both.slice(0, staged);
+    workspace.scratch = both.slice(staged, spare);
   }
 }
 

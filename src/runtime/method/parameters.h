@@ -24,7 +24,7 @@ class Parameters {
     std::size_t thread;  // below max_threads()
     Chunk chunk;
     Buffer x;        // its parameters; undefined at first for Access::write
-    Buffer scratch;  // of the same size; empty unless has_16_bit_tensors()
+    Buffer scratch;  // of the same size; empty without lookahead or 16-bit tensors
   };
 
   // `storage` may be null. The arguments must outlive this object.

@@ -12,7 +12,6 @@ namespace {
 constexpr std::size_t sampled_columns = 32;
 constexpr double message_fraction = 1.0 / 64;  // that the moments add to a message
 constexpr std::size_t max_scalars = 256;
-constexpr float averaged_rounds = 16;
 
 // A moment travels as the exponent and two bits of its mantissa, from 2^-40 on. The code 0 stands for NaN.
 constexpr int dropped_bits = 21, first_code = (127 - 40) << 2;
@@ -28,19 +27,20 @@ float from_code(std::byte code) {
                               1 << (dropped_bits - 1));
 }
 
-// Visits the first and the last matrix. If the first is tall, its rows are a vocabulary, and all matrices
-// with as many rows are visited too.
+// Visits the embeddings and the output layer, which is taken to be the last of the other matrices.
 template <class Visit>
 void for_each_weighted(const Method& method, const Layout& layout, const Visit& visit) {
   if (!method.rescales || !method.inner->normalizes_updates()) return;
-  const auto is_matrix = [](const TensorInfo& tensor) { return tensor.rows > 1 && tensor.cols > 1; };
-  const auto first = std::ranges::find_if(layout.tensors, is_matrix);
-  const auto end = std::find_if(layout.tensors.rbegin(), layout.tensors.rend(), is_matrix).base();
-  for (auto tensor = first; tensor < end; ++tensor) {
-    const bool has_vocabulary =
-        first->rows > first->cols && tensor->rows == first->rows && is_matrix(*tensor);
-    if (tensor == first || tensor + 1 == end || has_vocabulary) visit(*tensor);
+  const TensorInfo* output = nullptr;
+  for (const TensorInfo& tensor : layout.tensors) {
+    if (tensor.rows <= 1 || tensor.cols <= 1) continue;
+    if (tensor.is_embedding) {
+      visit(tensor);
+    } else {
+      output = &tensor;
+    }
   }
+  if (output != nullptr) visit(*output);
 }
 
 std::size_t weighted_rows(const Method& method, const Layout& layout) {
@@ -52,10 +52,7 @@ std::size_t weighted_rows(const Method& method, const Layout& layout) {
 }  // namespace
 
 RowWeights::RowWeights(NodeContext& node)
-    : node_(node),
-      own_(weighted_rows(node.method, node.layout), NAN),
-      others_(own_),
-      weights_(static_cast<std::size_t>(node.engine.size())) {
+    : node_(node), own_(weighted_rows(node.method, node.layout), NAN), others_(own_) {
   if (node.engine.size() == 1) return;
   std::size_t row = 0;
   for_each_weighted(node.method, node.layout, [&](const TensorInfo& tensor) {
@@ -98,27 +95,22 @@ std::span<const double> RowWeights::encode(double message_bytes) {
 }
 
 void RowWeights::receive(std::span<const Message> messages) {
-  for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
-    const auto weight = static_cast<float>(messages[rank].scalars.last(sent_.size() + 1).front());
-    weights_[rank] += (weight - weights_[rank]) / averaged_rounds;
-  }
-  update_share();
   for (std::size_t k = 0; k < sent_.size() * sizeof(double); ++k) {
     float sum = 0, total = 0;
-    for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
+    for (std::size_t rank = 0; rank < messages.size(); ++rank) {
       const std::byte code = std::as_bytes(messages[rank].scalars.last(sent_.size()))[k];
       if (std::cmp_equal(rank, node_.engine.rank()) || code == std::byte{}) continue;
-      sum += weights_[rank] * from_code(code);
-      total += weights_[rank];
+      const auto weight = static_cast<float>(messages[rank].scalars.last(sent_.size() + 1).front());
+      sum += weight * from_code(code);
+      total += weight;
     }
     others_[static_cast<std::size_t>(next_row_++) % others_.size()] = total > 0 ? sum / total : NAN;
   }
 }
 
-void RowWeights::update_share() {
-  const float own = weights_[static_cast<std::size_t>(node_.engine.rank())],
-              total = std::accumulate(weights_.begin(), weights_.end(), 0.0F);
-  for (tacit_rows& matrix : matrices_) matrix.share = own > 0 ? own / total : 1;
+std::span<const tacit_rows> RowWeights::matrices(float share) {
+  for (tacit_rows& matrix : matrices_) matrix.share = share;
+  return matrices_;
 }
 
 void RowWeights::serialize(Archive& base) {
@@ -128,8 +120,6 @@ void RowWeights::serialize(Archive& base) {
   archive.buffer("own", own_);
   archive.buffer("others", others_, /*is_rank_local=*/true);
   std::ranges::replace(others_, 0.0F, NAN);  // after loading the state of another rank
-  if (!archive.loading() || archive.contains("weights", weights_.size())) archive.buffer("weights", weights_);
-  update_share();
 }
 
 }  // namespace tacit

@@ -21,7 +21,8 @@ class RowWeights {
   // Returns how many scalars accompany a message of the given size.
   static std::size_t scalar_count(const Method& method, const Layout& layout, double message_bytes);
 
-  [[nodiscard]] std::span<const tacit_rows> matrices() const { return matrices_; }
+  // `share` is this node's fraction of the mean.
+  [[nodiscard]] std::span<const tacit_rows> matrices(float share);
   // Reads this node's moments from its optimizer. A storage that runs passes does so itself.
   void measure();
 
@@ -33,13 +34,10 @@ class RowWeights {
   void serialize(Archive& archive);
 
  private:
-  void update_share();
-
   NodeContext& node_;
   std::vector<float> own_, others_;  // see tacit_rows
   std::vector<tacit_rows> matrices_;
   std::vector<double> sent_;
-  std::vector<float> weights_;  // of each rank in recent rounds; a slow site has none in most of them
   long next_row_ = 0;
 };
 

@@ -41,12 +41,12 @@ void load_bytes(Archive& archive, const std::string& name, std::span<std::byte> 
 }  // namespace
 
 SparseAllReduce::SparseAllReduce(NodeContext& node, RowWeights& rows)
-    : node_(node), rows_(rows), codec_(*node.method.global_codec) {
+    : node_(node), rows_(rows), codec_(*node.method.global_codec), own_share_(1.0 / node.engine.size()) {
   const auto nodes = static_cast<std::size_t>(node.engine.size());
   for (int other = 0; other < node.engine.size(); ++other) {
     if (other != node.engine.rank()) others_.push_back(other);
   }
-  if (!node.method.schedule->adapts_to_link || nodes <= 2) return;
+  if (!node.method.schedule->adapts_to_link || nodes == 1) return;
   for (std::size_t k = 0; k < nodes; ++k) {
     const std::size_t offset = node.layout.size() * k / nodes;
     slices_.push_back({offset, node.layout.size() * (k + 1) / nodes - offset});
@@ -172,7 +172,7 @@ double SparseAllReduce::confirmed_s() const {
   return is_timed ? request.confirmed_s() - posted_s_ : confirmed_s_;
 }
 
-bool SparseAllReduce::receive(float slice_decay) {
+bool SparseAllReduce::receive() {
   const std::span<const Message> others = request_.wait();
   if (!is_second_pass_) {
     received_s_ = request_.received_s() - posted_s_;
@@ -186,7 +186,7 @@ bool SparseAllReduce::receive(float slice_decay) {
                     outbox_.scalars[outbox_.slot]});
   if (!is_second_pass_) read_updates();
   if (sent_.slicing == Slicing::none) return true;
-  if (!is_second_pass_) accumulate_slice(slice_decay);
+  if (!is_second_pass_) accumulate_slice();
   if (is_second_pass_ || sent_.slicing == Slicing::pipelined) {
     read_means();
     return true;
@@ -214,9 +214,11 @@ void SparseAllReduce::read_updates() {
     add_summand(sent_.slicing == Slicing::pipelined ? parse_pipelined(message.bytes).slice : message.bytes,
                 sent_slice(rank()).range(), weight > 0 ? static_cast<float>(weight / total_weight) : 0);
   }
+  if (summands_[rank()].weight > 0) own_share_ = summands_[rank()].weight;
 }
 
-void SparseAllReduce::accumulate_slice(float decay) {
+void SparseAllReduce::accumulate_slice() {
+  constexpr float decay = 0.95F;  // no node's gradients see this residual, so they cannot correct it
   holds_slice_ = true;
   ops::combine(slice_residual_, std::array{Term{decay, slice_residual_}});
   add_mean(slices_[rank()], slice_residual_);
@@ -271,15 +273,12 @@ void SparseAllReduce::charge(const CodecCost& cost, const MessageReader& message
                                              static_cast<double>(message.bytes().size())));
 }
 
-void SparseAllReduce::charge_own_message() const {
-  for (const MessageWriter& slice : sent_.slices) charge(codec_.decode_cost, slice);
-}
-
 void SparseAllReduce::clear_residual() {
   if (std::exchange(holds_slice_, false)) ops::fill(slice_residual_, 0);
 }
 
 void SparseAllReduce::serialize(Archive& archive) {
+  archive.scalar("own_share", own_share_);
   if (slices_.empty()) return;
   if (archive.loading() && !archive.contains("slice_residual", slice_residual_.size)) return clear_residual();
   archive.buffer("slice_residual", slice_residual_.span(), /*is_rank_local=*/true);

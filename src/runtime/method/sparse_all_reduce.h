@@ -38,11 +38,10 @@ class SparseAllReduce {
   // Returns the mean size of the first message to each rank.
   [[nodiscard]] double message_bytes() const;
   void add_sent(Chunk chunk, float weight, Buffer sum) const;
-  // Charges a simulated clock for decoding this node's message once.
-  void charge_own_message() const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
-  // `slice_decay` multiplies the residual of this rank's slice.
-  bool receive(float slice_decay);
+  bool receive();
+  // Returns this node's fraction of the last mean to which it has contributed.
+  [[nodiscard]] float own_share() const { return static_cast<float>(own_share_); }
   // Return the times of the first pass, counted from sending. See the functions of Request.
   [[nodiscard]] double received_s() const { return received_s_; }
   // This includes a confirmation that has arrived since receive(), if the engine can time it.
@@ -92,7 +91,7 @@ class SparseAllReduce {
   void encode_mean(std::span<std::byte> out);
   void post(long tag, const Message& message, std::span<const std::size_t> ends);
   void read_updates();
-  void accumulate_slice(float decay);
+  void accumulate_slice();
   void read_means();
   void add_summand(ByteView bytes, Chunk range, float weight);
   void charge(const CodecCost& cost, const codec::sparse::MessageReader& message) const;
@@ -100,6 +99,7 @@ class SparseAllReduce {
   NodeContext& node_;
   RowWeights& rows_;
   const Codec& codec_;
+  double own_share_;
   std::vector<Chunk> chunks_;
   std::vector<Chunk> slices_;  // by rank, if the schedule may choose them
   Buffer slice_residual_;      // padded to the same size on all ranks

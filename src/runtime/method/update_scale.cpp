@@ -2,32 +2,15 @@
 
 #include <algorithm>
 #include <cmath>
-#include <numeric>
 
 namespace tacit {
 
-// Momentum removes most of the noise from an update, so updates that almost agree come from gradients that
-// differ much more. Allowing for that pays only if a node can rely on its own update, and sends it soon.
-float UpdateScale::factor(double freshness) const {
-  if (reliance_ == 1) return static_cast<float>(gain_ * length_ratio_);
-  const double excess = std::clamp(freshness * freshness / 4, 1.0, 4.0) * (length_ratio_ * length_ratio_ - 1);
-  return static_cast<float>(gain_ * std::sqrt(1 + std::min(excess, 1.0)));
-}
-
-UpdateScale::Sampler::Sampler(std::size_t elements, Key key)
-    : key_(key), length_(std::min(max_length, elements)) {
-  for (std::size_t k = 0; k < projections; ++k) {
-    const std::span run = std::span(indices_).subspan(k * length_, length_);
-    std::iota(run.begin(), run.end(), key.below(elements - length_ + 1, 2 * k));
-  }
-}
-
-std::array<double, UpdateScale::projections> UpdateScale::Sampler::project() const {
+std::array<double, UpdateScale::projections> UpdateScale::project(std::span<const float> samples, Key key) {
   std::array<double, projections> sums{};
-  for (std::size_t k = 0; k < projections; ++k) {
-    const std::uint64_t signs = key_.bits(2 * k + 1);
-    for (std::size_t i = 0; i < length_; ++i)
-      sums[k] += (signs >> i & 1) != 0 ? values_[k * length_ + i] : -values_[k * length_ + i];
+  std::uint64_t signs = 0;
+  for (std::size_t i = 0; i < samples.size(); ++i) {
+    signs = i % 64 == 0 ? key.bits(i / 64) : signs >> 1;
+    sums[i % projections] += (signs & 1) != 0 ? samples[i] : -samples[i];
   }
   return sums;
 }
@@ -61,7 +44,6 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
   if (restores_length_ && mean_energy_ > 0) {
     const double diversity = std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes));
     length_ratio_ = std::sqrt(diversity);
-    reliance_ = nodes == 2 ? 4 / diversity : 1;
   }
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
@@ -77,7 +59,6 @@ void UpdateScale::serialize(Archive& base) {
   archive.scalar("own_energy", own_energy_);
   archive.scalar("mean_energy", mean_energy_);
   archive.scalar("length_ratio", length_ratio_);
-  archive.scalar("reliance", reliance_);
   archive.scalar("usual_energy", usual_energy_);
   archive.scalar("gain", gain_);
 }

@@ -101,7 +101,7 @@ bool load(ExternalLoop& loop, const std::filesystem::path& file) {
     if (Node& node = *run.node(); is_foreign && node.shared_model().size > 0) {
       // The saved parameters contain a share of the residual, which has just been reset.
       run.storage.put(Role::parameters, 0, node.shared_model());
-      node.drop_lookahead();
+      node.clear_drift();
     }
     current.own_model.reset();
   };

@@ -20,7 +20,8 @@ std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
   entries.push_back({"adaptive_optimizer", fmt::format("{}", settings.adaptive_optimizer)});
   entries.push_back({"tensors", fmt::format("{}", settings.layout.tensors.size())});
   for (const TensorInfo& tensor : settings.layout.tensors) {
-    entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}", tensor.rows, tensor.cols)});
+    const char* const kind = tensor.is_embedding ? " (embedding)" : "";
+    entries.push_back({"shape of " + tensor.name, fmt::format("{}x{}{}", tensor.rows, tensor.cols, kind)});
   }
   return entries;
 }
@@ -250,7 +251,7 @@ void ScriptRun::poll_interrupt() {
 
 void ScriptRun::keep_average() {
   if (!is_connected() || !generation_->own_model) return;
-  node()->drop_lookahead();
+  node()->clear_drift();
   generation_->own_model.reset();
 }
 

@@ -78,7 +78,6 @@ class ClockSimulator {
     pending.back().exchange = exchange;
     for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.before_send_s);
     is_pairwise(exchange) ? start_pairwise(pending.back()) : start_collective(pending.back());
-    for (NodeClock& clock : clocks_) run_codec(clock, exchange.codec.after_send_s);
   }
 
   // Simulates a collective over consecutive ranks, which starts once all have arrived and their links are

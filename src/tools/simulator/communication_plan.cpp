@@ -121,10 +121,8 @@ double CommunicationPlan::seconds(const CodecCost& cost, double elements, double
   return cost.copied_bytes(elements, message_bytes) * settings_.cluster->compute.copy_s_per_byte;
 }
 
-// Sets the times that CompressedAllReduce charges in the passes of one all-reduce. With `looks_ahead`, a node
-// also decodes its own message after sending it.
-void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements,
-                                        bool looks_ahead) const {
+// Sets the times that CompressedAllReduce charges in the passes of one all-reduce.
+void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements) const {
   for (CommOp& op : passes) {
     const bool gathers = op.kind == CommOp::Kind::all_gather;
     const bool is_first = &op == &passes.front(), is_last = &op == &passes.back();
@@ -132,7 +130,6 @@ void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& c
     const int encoded = is_first ? slices : 1, decoded = gathers ? op.members : is_last ? 1 : 0;
     const double decode_s = seconds(codec.decode_cost, elements / slices, op.bytes);
     op.codec = {.before_send_s = encoded * seconds(codec.encode_cost, elements / slices, op.bytes),
-                .after_send_s = looks_ahead && is_first ? encoded * decode_s : 0,
                 .after_receive_s = decoded * decode_s};
   }
 }
@@ -193,9 +190,9 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
     CommOp& op = current_.models.back();
     const double encode_s = seconds(codec.encode_cost, elements / nodes, op.bytes / 2);
     const double decode_s = nodes * seconds(codec.decode_cost, elements / nodes, op.bytes / 2);
-    op.codec = {(nodes + 1) * encode_s, method_.looks_ahead ? decode_s : 0, 2 * decode_s};
+    op.codec = {(nodes + 1) * encode_s, 2 * decode_s};
   } else {
-    set_codec_times(current_.models, codec, elements, method_.looks_ahead && rounds.is_delayed);
+    set_codec_times(current_.models, codec, elements);
   }
   if (looks_ahead && !rounds.is_delayed)
     current_.models.back().codec.after_receive_s += seconds(codec::sparse::apply_cost, elements, 0);
@@ -238,7 +235,7 @@ RoundTimes CommunicationPlan::round_times() const {
   const LinkStats& link = *link_;
   const double transfer_s =
       link.latency_s + (op.members - 1) * (op.bytes + op.scalar_bytes) * link.s_per_byte;
-  const double codec_s = op.codec.before_send_s + op.codec.after_send_s + op.codec.after_receive_s;
+  const double codec_s = op.codec.before_send_s + op.codec.after_receive_s;
   return {op.bytes, transfer_s, transfer_s, link.step_s, codec_s, link.overlaps};
 }
 

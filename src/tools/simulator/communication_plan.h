@@ -15,7 +15,7 @@ namespace tacit {
 
 // The time that each node spends encoding and decoding for an operation.
 struct CodecTimes {
-  double before_send_s = 0, after_send_s = 0, after_receive_s = 0;
+  double before_send_s = 0, after_receive_s = 0;
   double per_neighbor_s = 0;  // after receiving, for each gossip message
 };
 
@@ -72,8 +72,7 @@ class CommunicationPlan {
   void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
                       CommOp prototype) const;
   [[nodiscard]] double seconds(const CodecCost& cost, double elements, double message_bytes) const;
-  void set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements,
-                       bool looks_ahead = false) const;
+  void set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements) const;
   void add_buckets(const Codec& codec);
   void add_gradients(SyncAction due);
   void add_average(const StepRounds& rounds);

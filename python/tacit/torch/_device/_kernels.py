@@ -6,12 +6,11 @@ devices keep one shared model.
 
 from __future__ import annotations
 
+import bisect
 import ctypes
 import functools
-import itertools
 import os
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 import torch
 from torch.nn.functional import pad
@@ -24,58 +23,35 @@ from ._terms import GROUPS, SCALE_BYTES, Format, Term, ceil_div
 from ._update import Piece, Update
 
 
-class Change(NamedTuple):
-    """The change of a piece of the model: `after - (before + share * residual)`."""
-
-    after: torch.Tensor
-    before: torch.Tensor
-    residual: torch.Tensor
-    share: float
-
-
 class TensorKernels:
     """The implementation for any device.
 
-    It follows src/runtime/kernels. All vectors are contiguous float32.
+    It follows src/runtime/kernels. All vectors are contiguous.
     """
 
     name = "tensor operations"
     piece = PIECE  # the best number of elements per call
 
-    def sender(
-        self, update: Update, offsets: list[Term], share: float, results: torch.Tensor
-    ) -> Callable[[Piece], None]:
+    def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:
         """Return a function that runs `TACIT_PASS_SEND` on a piece.
-
-        `offsets` and `share` are as in `tacit_piece`.
 
         It adds the squared norm of the change to `results[0]`, and stores the samples after that.
         """
-        windows = _runs(update.sample_indices)
-        weighted = [
-            (matrix, matrix.excess(update.factor, results.device)) for matrix in update.matrices
-        ]
+        weighted = [(matrix, matrix.weights(results.device)) for matrix in update.matrices]
+        multiple = update.factor * (1 + update.lead)
 
         def send(piece: Piece) -> None:
-            span, model, shared, residual, rounded = piece
-            if rounded is None:
-                change = Change(self.add_all(offsets, span, model), shared, residual, share)
-            else:
-                change = Change(model, rounded, residual, 0)
-            results[0].add_(self.accumulate(change, update.factor + update.lead, update.decay))
-            for matrix, excess in weighted:
-                matrix.add_scaled(excess, span, model, residual)
-            for position, window in windows:
-                if common := overlap(span, window):
-                    part(results[1 + position :], window, common).copy_(part(model, span, common))
+            results[0].add_(self.take_change(piece, multiple, update.decay))
+            _take_samples(piece, update.sampled, results[1:])
+            for matrix, weights in weighted:
+                matrix.weight_rows(weights, piece, multiple)
             for term in update.own:
-                if overlap(span, term.span):
-                    self.encode(term.covering(span), residual)
-            self.restart(
-                Change(model, self.add_all(update.mean, span, shared), residual, update.share),
-                update.lead,
-            )
-            self.add_all(update.own, span, model)
+                if overlap(piece.span, term.span):
+                    self.encode(term.covering(piece.span), piece.residual)
+            self.restore_model(piece, update.factor, update.lead, update.share)
+            self.add_all(update.own, piece.span, piece.model)
+            self.add_all(update.mean, piece.span, piece.shared)
+            self.pull_model(piece, update.keep)
 
         return send
 
@@ -85,20 +61,25 @@ class TensorKernels:
                 self.add(term, span, total)
         return total
 
-    def accumulate(self, change: Change, factor: float, decay: float) -> torch.Tensor:
-        """Set `residual = factor * change + decay * residual` and `after = change`.
+    def take_change(self, piece: Piece, multiple: float, decay: float) -> torch.Tensor:
+        """Replace the model with its change, and add a multiple of that to the residual.
 
-        Return the squared norm of that.
+        Return the change's squared norm.
         """
-        after, before, residual, share = change
-        after -= (share * residual).add_(before)
-        residual.mul_(decay).add_(after, alpha=factor)
-        return after.dot(after)
+        change = piece.model.sub_(piece.start())
+        piece.residual.mul_(decay).add_(change, alpha=multiple)
+        return change.dot(change)
 
-    def restart(self, change: Change, lead: float) -> None:
-        """Subtract `lead * after` from the residual, then set `after` to make the change zero."""
-        after, before, residual, share = change
-        torch.mul(residual.sub_(after, alpha=lead), share, out=after).add_(before)
+    def restore_model(self, piece: Piece, factor: float, lead: float, share: float) -> None:
+        """Remove the lead from the residual, and restore the model with a share of the rest."""
+        update = piece.model.mul_(factor)
+        piece.residual.sub_(update, alpha=lead)
+        update.add_(piece.residual, alpha=share).add_(piece.start())
+
+    def pull_model(self, piece: Piece, keep: float) -> None:
+        """Keep a fraction of the model's distance from the shared model."""
+        piece.drift.copy_(piece.model.sub_(piece.shared).mul_(keep))
+        torch.add(piece.shared, piece.drift, out=piece.model)
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         """Encode the elements of a term, and replace them with the compression error."""
@@ -155,17 +136,14 @@ class HostKernels(TensorKernels):
     name = "C++"
     piece = 1 << 19  # stays in the cache
 
-    def sender(
-        self, update: Update, offsets: list[Term], share: float, results: torch.Tensor
-    ) -> Callable[[Piece], None]:
-        own, mean, earlier = (
+    def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:
+        own, mean = (
             (_callbacks.SparseTerm * len(terms))(*map(Term.native, terms))
-            for terms in (update.own, update.mean, offsets)
+            for terms in (update.own, update.mean)
         )
         matrices = (_callbacks.Rows * len(update.matrices))(
             *(matrix.native() for matrix in update.matrices)
         )
-        indices = (ctypes.c_size_t * len(update.sample_indices))(*update.sample_indices)
         native = _callbacks.Pass(
             own=own,
             own_count=len(own),
@@ -175,29 +153,18 @@ class HostKernels(TensorKernels):
             matrix_count=len(matrices),
             factor=update.factor,
             decay=update.decay,
-            share=update.share,
             lead=update.lead,
-            sample_indices=indices,
-            sample_count=len(indices),
+            share=update.share,
+            keep=update.keep,
+            sample_stride=update.sampled.step,
+            sample_count=len(update.sampled),
             samples=results[1:].data_ptr(),
         )
-        native.owners = update, offsets  # of the memory that it points to
+        native.owner = update  # of the memory that it points to
 
         def send(piece: Piece) -> None:
-            span, model, shared, residual, rounded = piece
-            base = (
-                (shared.data_ptr(), share, earlier, len(earlier))
-                if rounded is None
-                else (rounded.data_ptr(), 0, None, 0)
-            )
-            vectors = _callbacks.Piece(
-                span.start,
-                len(span),
-                model.data_ptr(),
-                shared.data_ptr(),
-                residual.data_ptr(),
-                *base,
-            )
+            addresses = (vector.data_ptr() for vector in piece[1:])
+            vectors = _callbacks.Piece(piece.span.start, len(piece.span), *addresses)
             results[0].add_(library.tacit_send_piece(ctypes.byref(native), ctypes.byref(vectors)))
 
         return send
@@ -240,6 +207,8 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
         .to(device)
     )
     span, earlier = range(vectors.shape[1]), list[Term]()
+    model, shared, residual = vectors
+    piece = Piece(span, model, shared, residual, torch.zeros_like(model, dtype=torch.bfloat16))
     for layout in (Format(5), Format(1, 7)):
         own = [
             Term(
@@ -250,21 +219,18 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
                 True,
             )
         ]
-        send = kernels.sender(
-            Update(own, earlier, 1.25, 0.9, 0.15, 0.625, [], []), earlier, 0.1, vectors.new_zeros(1)
-        )
-        send(Piece(span, *vectors))
+        update = Update(own, earlier, 1.25, 0.9, 0.625, 0.15, 0.5, [], range(0))
+        kernels.sender(update, vectors.new_zeros(1))(piece)
         earlier = own
     return vectors.cpu()
 
 
-def _runs(indices: list[int]) -> list[tuple[int, range]]:
-    """Return the position and the values of each run of consecutive indices."""
-    starts = [k for k, index in enumerate(indices) if k == 0 or index != indices[k - 1] + 1]
-    return [
-        (low, range(indices[low], indices[high - 1] + 1))
-        for low, high in itertools.pairwise([*starts, len(indices)])
-    ]
+def _take_samples(piece: Piece, indices: range, samples: torch.Tensor) -> None:
+    low = bisect.bisect_left(indices, piece.span.start)
+    high = bisect.bisect_left(indices, piece.span.stop)
+    if low < high:
+        values = piece.model[indices[low] - piece.span.start :: indices.step]
+        samples[low:high] = values[: high - low]
 
 
 def _equal_blocks(term: Term) -> Iterator[tuple[range, int, torch.Tensor]]:

@@ -6,7 +6,6 @@ docs/reference/wire-format.md specifies the message's bytes.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
 
 import torch
 
@@ -73,29 +72,10 @@ class Term:
     def __reduce__(self) -> tuple[object, ...]:
         return Term, (self.span, self.weight, self.layout, self.data.to("meta"))
 
-    def scaled(self, factor: float) -> Term:
-        return Term(self.span, factor * self.weight, self.layout, self.data, self.is_uploaded)
-
-    def allocated(self, device: torch.device, reusable: Iterable[Term] = ()) -> Term:
-        """Return undefined blocks like these on a device.
-
-        They share the memory of a `reusable` term with the same blocks.
-        """
-        data = next(
-            (
-                term.data
-                for term in reusable
-                if (term.span, term.layout) == (self.span, self.layout)
-            ),
-            None,
-        )
-        return Term(
-            self.span,
-            self.weight,
-            self.layout,
-            torch.empty_like(self.data, device=device) if data is None else data,
-            True,
-        )
+    def allocated(self, device: torch.device) -> Term:
+        """Return undefined blocks like these on a device."""
+        data = torch.empty_like(self.data, device=device)
+        return Term(self.span, self.weight, self.layout, data, True)
 
     def uploaded(self, device: torch.device) -> Term:
         if self.is_uploaded:

@@ -1,4 +1,4 @@
-"""The kernels for NVIDIA and AMD GPUs. They follow kernels/sparse_blocks.cpp.
+"""The kernels for NVIDIA and AMD GPUs. They follow send_pass.cpp and sparse_blocks.cpp.
 
 A program works on a tile of blocks by groups. Consecutive groups are adjacent in memory, so reading
 a row is coalesced.
@@ -13,8 +13,9 @@ import triton
 import triton.language as tl
 
 from . import _terms
-from ._kernels import Change, TensorKernels
+from ._kernels import TensorKernels
 from ._terms import Term, ceil_div
+from ._update import Piece
 
 _GROUPS, _SCALE_BYTES = tl.constexpr(_terms.GROUPS), tl.constexpr(_terms.SCALE_BYTES)
 _LANES = tl.constexpr(triton.next_power_of_2(_terms.GROUPS))
@@ -25,30 +26,16 @@ class TritonKernels(TensorKernels):
     name = "Triton"
     piece = 1 << 24
 
-    def accumulate(self, change: Change, factor: float, decay: float) -> torch.Tensor:
-        squares = change.after.new_empty(ceil_div(len(change.after), _ELEMENTS.value))
-        _launch(
-            accumulate,
-            len(squares),
-            squares,
-            *change[:3],
-            len(change.after),
-            float(change.share),
-            float(factor),
-            float(decay),
-        )
+    def take_change(self, piece: Piece, multiple: float, decay: float) -> torch.Tensor:
+        squares = piece.model.new_empty(ceil_div(len(piece.span), _ELEMENTS.value))
+        _launch_on_piece(take_change, piece, squares, float(multiple), float(decay))
         return squares.sum()
 
-    def restart(self, change: Change, lead: float) -> None:
-        size = len(change.after)
-        _launch(
-            restart,
-            ceil_div(size, _ELEMENTS.value),
-            *change[:3],
-            size,
-            float(change.share),
-            float(lead),
-        )
+    def restore_model(self, piece: Piece, factor: float, lead: float, share: float) -> None:
+        _launch_on_piece(restore_model, piece, float(factor), float(lead), float(share))
+
+    def pull_model(self, piece: Piece, keep: float) -> None:
+        _launch_on_piece(pull_model, piece, float(keep))
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         _launch_on_blocks(encode, term, values)
@@ -64,6 +51,13 @@ def _launch(kernel, programs, *arguments):
     with torch.cuda.device_of(arguments[0]):
         # Fused multiply-add would round differently from other sites.
         kernel[(programs,)](*arguments, enable_fp_fusion=False)
+
+
+def _launch_on_piece(kernel, piece, *arguments):
+    size = len(piece.span)
+    # Older GPUs have no instructions for bfloat16.
+    vectors = piece.model, piece.shared, piece.residual, piece.drift.view(torch.int16)
+    _launch(kernel, ceil_div(size, _ELEMENTS.value), *vectors, size, *arguments)
 
 
 def _launch_on_blocks(kernel, term, *arguments):
@@ -87,21 +81,33 @@ def _kernel(function):
 
 
 @_kernel
-def accumulate(squares, after, before, residual, size, share, factor, decay):
+def take_change(model, shared, residual, drift, size, squares, multiple, decay):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
+    change = tl.load(model + i, i < size, 0.0) - _load_start(shared + i, drift + i, i < size)
     held = tl.load(residual + i, i < size, 0.0)
-    change = tl.load(after + i, i < size, 0.0) - (tl.load(before + i, i < size, 0.0) + share * held)
-    tl.store(residual + i, factor * change + decay * held, i < size)
-    tl.store(after + i, change, i < size)
+    tl.store(residual + i, decay * held + multiple * change, i < size)
+    tl.store(model + i, change, i < size)
     tl.store(squares + tl.program_id(0), tl.sum(change * change))
 
 
 @_kernel
-def restart(after, before, residual, size, share, lead):
+def restore_model(model, shared, residual, drift, size, factor, lead, share):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    held = tl.load(residual + i, i < size, 0.0) - lead * tl.load(after + i, i < size, 0.0)
+    update = factor * tl.load(model + i, i < size, 0.0)
+    held = tl.load(residual + i, i < size, 0.0) - lead * update
+    start = _load_start(shared + i, drift + i, i < size)
+    tl.store(model + i, update + share * held + start, i < size)
     tl.store(residual + i, held, i < size)
-    tl.store(after + i, tl.load(before + i, i < size, 0.0) + share * held, i < size)
+
+
+@_kernel
+def pull_model(model, shared, residual, drift, size, keep):
+    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
+    target = tl.load(shared + i, i < size, 0.0)
+    bits = (keep * (tl.load(model + i, i < size, 0.0) - target)).to(tl.int32, bitcast=True)
+    rounded = (bits + (bits >> 16 & 1) + 0x7FFF) >> 16
+    tl.store(drift + i, rounded.to(tl.int16), i < size)
+    tl.store(model + i, target + (rounded << 16).to(tl.float32, bitcast=True), i < size)
 
 
 @_kernel
@@ -161,6 +167,12 @@ def add(data, size, group_size, levels, code_bits, total, offset, total_size, we
         weight * scale.to(tl.float32, bitcast=True),
         codes,
     )
+
+
+@triton.jit
+def _load_start(shared, drift, mask):
+    bits = tl.load(drift, mask, 0).to(tl.int32) << 16
+    return tl.load(shared, mask, 0.0) + bits.to(tl.float32, bitcast=True)
 
 
 @triton.jit

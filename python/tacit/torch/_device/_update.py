@@ -48,30 +48,30 @@ class Matrix:
             self.own.data_ptr(),
         )
 
-    def excess(self, factor: float, device: torch.device) -> torch.Tensor:
-        """Return `factor * (weight - 1)` for each row."""
+    def weights(self, device: torch.device) -> torch.Tensor:
+        """Return the weight of each row."""
         weights = (self.own / self.others.lerp(self.own, self.share)).sqrt_()
-        _staging.copy(
-            result := torch.empty_like(weights, device=device),
-            factor * (weights.where(weights > 0, 1) - 1),
-        )
+        result = torch.empty_like(weights, device=device)
+        _staging.copy(result, weights.where(weights > 0, 1))
         return result
 
-    def add_scaled(
-        self, scales: torch.Tensor, span: range, values: torch.Tensor, total: torch.Tensor
-    ) -> None:
-        """Add the elements `span` of a vector, times the scale of their row.
+    def weight_rows(self, weights: torch.Tensor, piece: Piece, multiple: float) -> None:
+        """Weight the change in `piece.model`, and the multiple of it that the residual contains.
 
-        The span may begin and end within a row.
+        The piece may begin and end within a row.
         """
-        columns, rest = len(self.span) // len(scales), overlap(span, self.span)
+        columns = len(self.span) // len(weights)
+        rest = overlap(piece.span, self.span)
         while rest:
             row, column = divmod(rest.start - self.span.start, columns)
             rows = 1 if column else max(1, len(rest) // columns)
-            run, rest = rest[: rows * columns - column], rest[rows * columns - column :]
-            part(total, span, run).view(rows, -1).addcmul_(
-                part(values, span, run).view(rows, -1), scales[row : row + rows, None]
-            )
+            run = rest[: rows * columns - column]
+            scales = weights[row : row + rows, None]
+            change = part(piece.model, piece.span, run).view(rows, -1)
+            residual = part(piece.residual, piece.span, run).view(rows, -1)
+            residual.addcmul_(change, scales - 1, value=multiple)
+            change.mul_(scales)
+            rest = rest[len(run) :]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -82,10 +82,11 @@ class Update:
     mean: list[Term]
     factor: float
     decay: float
-    share: float
     lead: float
+    share: float
+    keep: float
     matrices: list[Matrix]
-    sample_indices: list[int]
+    sampled: range  # of the model
 
     @staticmethod
     def view_of(source: Pass) -> Update:
@@ -98,10 +99,11 @@ class Update:
             mean,
             source.factor,
             source.decay,
-            source.share,
             source.lead,
+            source.share,
+            source.keep,
             list(map(Matrix.view_of, source.matrices[: source.matrix_count])),
-            source.sample_indices[: source.sample_count],
+            range(0, source.sample_count * source.sample_stride, source.sample_stride or 1),
         )
 
 
@@ -112,4 +114,8 @@ class Piece(NamedTuple):
     model: torch.Tensor
     shared: torch.Tensor
     residual: torch.Tensor
-    rounded: torch.Tensor | None = None  # what was last written to the model, if that has 16 bits
+    drift: torch.Tensor  # bfloat16
+
+    def start(self) -> torch.Tensor:
+        """Return the model that the last pass has written, before any rounding to 16 bits."""
+        return self.shared + self.drift

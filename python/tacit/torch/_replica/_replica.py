@@ -34,6 +34,7 @@ class Replica:
         module: The model without its wrappers.
         parameters: Its trainable parameters, and any others that the optimizers train, such as a
             learned temperature.
+        embeddings: The names of those that belong to embedding modules.
         masters: The master weights of each optimizer.
         is_sharded: Whether any trainable parameter is a DTensor.
         uses_zero: Whether the optimizer is that of DeepSpeed.
@@ -66,6 +67,7 @@ class Replica:
                 "the model has no trainable parameters; add adapters or unfreeze layers first"
             )
         self.is_sharded = any(hasattr(p, "device_mesh") for p in self.parameters.values())
+        self.embeddings = self._find_embeddings()
         self.uses_zero = isinstance(optimizers[0], ZeroOptimizer)
         self._norm_layers = {
             plain_name(name): layer
@@ -339,6 +341,15 @@ class Replica:
     def reset_optimizers(self) -> None:
         for masters in self.masters:
             masters.reset_optimizer()
+
+    def _find_embeddings(self) -> list[str]:
+        weights = {
+            id(parameter)
+            for layer in self.module.modules()
+            if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)
+            for parameter in layer.parameters()
+        }
+        return [name for name, parameter in self.parameters.items() if id(parameter) in weights]
 
     def _add_optimizer(
         self,

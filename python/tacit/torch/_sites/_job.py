@@ -40,6 +40,7 @@ class Script:
             guard=self.options.guard,
             steps_per_epoch=self.options.steps_per_epoch,
             adaptive_optimizer=self.replica.is_adaptive,
+            embeddings=self.replica.embeddings,
             threads=min(torch.get_num_threads(), _MAX_THREADS),
             **settings,
         )

@@ -23,11 +23,8 @@ from .._replica._ranks import Ranks
 class ShardedState:
     """Implements `tacit_storage.run_pass`. All methods are collective.
 
-    Each rank owns a range of the shared model and of the residual.
-
-    The trained model is `shared + share * residual + sent`, plus the change that training has made
-    since the last pass. `sent` is this site's compressed message, so no copy of the model is needed
-    to find that change.
+    Each rank owns a range of the shared model, of the residual and of the drift. The trained model
+    is `shared + drift`, plus the change that training has made since the last pass.
 
     Args:
         model: The trained weights.
@@ -60,7 +57,8 @@ class ShardedState:
             len(self._held[ranks.rank]), dtype=torch.float32, device=self._device
         )
         self._residual = torch.zeros_like(self._shared)
-        self._describe_model(model, 0, [])
+        self._drift = torch.zeros_like(self._shared, dtype=torch.bfloat16)
+        self._written = model  # knows the precision with which the last pass has written
         self._is_intact = True
         with self._passing():
             self._visit(
@@ -92,7 +90,8 @@ class ShardedState:
         with self._passing():
             self._write_shared(model)
             self._residual.zero_()
-            self._describe_model(model, 0, [])
+            self._drift.zero_()
+            self._written = model
 
     def load_shared(self, model: FlatView) -> None:
         """Write the shared model to tensors that are restored before the next pass."""
@@ -128,13 +127,15 @@ class ShardedState:
         own = self._distribute(update.own)
 
         def apply_piece(span: range, values: torch.Tensor) -> torch.Tensor:
-            values.sub_(self._last_written(span))
-            shared = self._kernels.add_all(mean, span, self._part(self._shared, span))
-            residual = self._kernels.add_all(own, span, self._part(self._residual, span))
-            return values.add_(model.round(span, (update.share * residual).add_(shared)))
+            piece = self._piece_of(span, values)
+            values.sub_(self._written.round(span, piece.start()))
+            self._kernels.add_all(mean, span, piece.shared)
+            self._kernels.add_all(own, span, piece.residual)
+            piece.drift.copy_(update.share * piece.residual)
+            return values.add_(model.round(span, piece.start()))
 
         self._visit(model, self._even_pieces(), apply_piece)
-        self._describe_model(model, update.share, [])
+        self._written = model
 
     def _replay(self, update: Update) -> None:
         mean = self._distribute(update.mean)
@@ -153,33 +154,22 @@ class ShardedState:
         spans = self._align(update.own) if update.own else self._even_pieces()
         mean = self._distribute(update.mean)
         held = self._held[self._ranks.rank]
-        # A piece reads these first.
-        own = [term.covering(held).allocated(self._device, self._sent) for term in update.own]
-        results = torch.zeros(
-            1 + len(update.sample_indices), dtype=torch.float32, device=self._device
-        )
+        own = [term.covering(held).allocated(self._device) for term in update.own]
+        results = torch.zeros(1 + len(update.sampled), dtype=torch.float32, device=self._device)
         if update.matrices:
             self._measure_rows(update)
         local = dataclasses.replace(update, own=own, mean=mean)
-        send = self._kernels.sender(
-            local, [term.scaled(-1) for term in self._sent], self._share, results
-        )
+        send = self._kernels.sender(local, results)
 
         def send_piece(span: range, values: torch.Tensor) -> torch.Tensor:
-            rounded = self._last_written(span) if self._written.rounds(span) else None
-            send(
-                Piece(
-                    span,
-                    values,
-                    self._part(self._shared, span),
-                    self._part(self._residual, span),
-                    rounded,
-                )
-            )
+            piece = self._piece_of(span, values)
+            if self._written.rounds(span):  # the rounding error is not a change
+                values.sub_(self._written.round(span, piece.start())).add_(piece.start())
+            send(piece)
             return values
 
         self._visit(model, spans, send_piece)
-        self._describe_model(model, update.share, own)
+        self._written = model
         self._collect(own, update.own)
         return results
 
@@ -190,16 +180,11 @@ class ShardedState:
         ):
             torch.div(own, own.mean(), out=matrix.own)
 
-    def _last_written(self, span: range) -> torch.Tensor:
-        """Return what the last pass wrote to a piece of the model."""
-        base = (self._share * self._part(self._residual, span)).add_(self._part(self._shared, span))
-        return self._written.round(span, self._kernels.add_all(self._sent, span, base))
+    def _piece_of(self, span: range, values: torch.Tensor) -> Piece:
+        return Piece(span, values, *self._state_of(span))
 
-    def _describe_model(self, model: FlatView, share: float, sent: list[Term]) -> None:
-        # The view knows the precision of that write.
-        self._written = model
-        self._share = share
-        self._sent = sent
+    def _state_of(self, span: range) -> list[torch.Tensor]:
+        return [self._part(vector, span) for vector in (self._shared, self._residual, self._drift)]
 
     def _write_shared(self, model: FlatView) -> None:
         for owner, spans in enumerate(self._even_pieces()):
@@ -266,8 +251,7 @@ class ShardedState:
 
     def _move(self, span: range, source: int, target: int) -> None:
         if self._ranks.rank in (source, target):
-            data = [term.covering(span).data for term in self._sent]
-            for tensor in (self._part(self._shared, span), self._part(self._residual, span), *data):
+            for tensor in self._state_of(span):
                 self._ranks.move(staged := tensor.cpu(), source, target)
                 tensor.copy_(staged)
 

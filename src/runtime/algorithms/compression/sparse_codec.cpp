@@ -109,7 +109,7 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
                               (std::size_t{1} << (bits - 1)) - 1};
   if (format.group_size > 1 && bits > 2)
     fail("sparse: bits={} needs density=1; at a lower density, only signs are sent", bits);
-  auto codec = biased_codec(args, 0.95);
+  auto codec = biased_codec(args, 1);
   codec->make_compressor = [=](const Layout&) { return std::make_unique<sparse::SparseCompressor>(format); };
   codec->message_bytes = [=](const Layout& layout) { return sparse::message_bytes(format, layout.size()); };
   codec->sparse_format = format;

@@ -25,6 +25,7 @@ constexpr double synchronous_margin = 1.05;
 constexpr double typical_codec_s = 1.3e-9;  // per element, on a CPU core; a probe does not measure it
 constexpr double callback_overhead = 10;    // of a site's passes, which its script runs
 constexpr double site_header_bytes = 260;   // per message: frames, the update's norm, TLS and TCP
+constexpr double initial_bits = 0.07;       // until a step without start-up work has been timed
 constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights for the rest
 
 using Replay = std::map<long, RoundPlan>;  // by first step
@@ -66,7 +67,8 @@ class AutoState final : public ScheduleState {
     tolerated_wait_ = synchronous_margin * cautious.slowdown(cautious.best()) - 1;
     adopt(may_average_gradients_ && planner().slowdown({}) - 1 <= tolerated_wait_ ? RoundPlan{}
                                                                                   : planner().best());
-    if (link.is_first_step) plan_.message.bits = std::min(plan_.message.bits, planner().smallest_bits());
+    if (link.is_first_step)
+      plan_.message.bits = std::min(plan_.message.bits, std::max(initial_bits, planner().smallest_bits()));
   }
 
   // Gives up synchronous training once the waits above the tolerated one add up. One stall does not suffice.

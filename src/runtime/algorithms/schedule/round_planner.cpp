@@ -11,8 +11,10 @@ namespace {
 
 using codec::sparse::max_bits, codec::sparse::min_bits;
 
-// Fitted to transformers on 4 and 16 nodes. Both are per other node.
-constexpr double cost_per_stale_step = 1.0 / 30, cost_per_step_and_bit = 1.0 / 200;
+// Fitted to transformers on 2 to 16 nodes.
+constexpr double period_cost = 0.4;
+constexpr double delay_cost = 1.0 / 40;
+constexpr double compression_cost = 1.0 / 130;
 constexpr int max_fitted_nodes = 16;
 
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
@@ -36,9 +38,10 @@ double round_down(double bits) {
 }  // namespace
 
 StepModel::StepModel(int nodes, double period, double delay, double sensitivity) {
-  const double weight = sensitivity * (std::min(nodes, max_fitted_nodes) - 1);
-  staleness = 1 + weight * cost_per_stale_step * (period - 1 + delay);
-  compression = weight * cost_per_step_and_bit * period;
+  const double peers = std::min(nodes, max_fitted_nodes) - 1;
+  staleness =
+      1 + sensitivity * std::sqrt(peers) * (period_cost * (std::sqrt(period) - 1) + delay_cost * delay);
+  compression = sensitivity * peers * compression_cost * period;
 }
 
 double StepModel::ratio(double bits) const {
@@ -48,7 +51,7 @@ double StepModel::ratio(double bits) const {
 StepModel RoundPlanner::step_model(const RoundPlan& plan) const {
   StepModel model(limits_.nodes, static_cast<double>(plan.period), static_cast<double>(plan.delay()),
                   limits_.sensitivity);
-  if (plan.message.scatters) model.compression *= 4;  // the mean is compressed again, with a faster decay
+  if (plan.message.scatters) model.compression *= 4;  // the mean is compressed again
   return model;
 }
 
@@ -75,7 +78,7 @@ double RoundPlanner::sent_bytes(const MessagePlan& message) const {
 
 double RoundPlanner::codec_cost(const MessagePlan& message) const {
   using codec::sparse::apply_cost, codec::sparse::decode_cost, codec::sparse::encode_cost;
-  const int decoded = (message.scatters ? 2 : limits_.nodes) + (message.overlaps ? 1 : 0);  // whole messages
+  const int decoded = message.scatters ? 2 : limits_.nodes;  // whole messages
   const double copies =
       (message.overlaps ? 0 : apply_cost.vector_copies) +
       (encode_cost.message_copies + decoded * decode_cost.message_copies) * message.bits / 32;
@@ -146,7 +149,7 @@ RoundPlan RoundPlanner::best() const {
   for (const MessagePlan mode :
        {MessagePlan{0, true, false}, {0, false, false}, {0, true, true}, {0, false, true}}) {
     const bool is_possible = mode.overlaps ? link_.overlaps : limits_.may_block || !link_.overlaps;
-    if (!is_possible || (mode.scatters && limits_.nodes <= 2)) continue;
+    if (!is_possible) continue;
     for (long period = shortest_period(mode); period <= limits_.max_period; period += 1 + period / 16) {
       const RoundPlan plan = with_best_bits({period, mode});
       if (step_model(plan).ratio(max_bits) > least) break;  // so are all longer periods

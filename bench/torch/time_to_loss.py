@@ -19,19 +19,15 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import ROOT, download, on_hosts, output_of, parse_with_cache, slow_link
+from harness import ROOT, on_hosts, output_of, parse_with_cache, slow_link
 from runs import print_repeated_runs
-from study import Estimate, relative_time, summarize, time_to
+from study import Estimate, relative_time, time_to
 
 NODES, RTT_MS = 4, 50
 TIMED_STEPS, TIMED_LR = 50, 0.002  # of the runs that only measure a peer's step time
 MAX_OVERRUN, ATTEMPTS = 0.02, 3  # of a run's time; see overran()
-STEP_S = {"transformer": 0.05, "lora": 0.1}
-LRS = {
-    ("transformer", "ddp"): (0.004, 0.008, 0.016),
-    ("lora", "ddp"): (0.002, 0.004, 0.008),
-    ("lora", "one-worker"): (0.001, 0.002, 0.004),
-}
+STEP_S = 0.05
+LRS = (0.004, 0.008, 0.016)
 
 # The transformer's target is the loss of DDP after TARGET_STEPS. Each length is a run with its own
 # learning-rate schedule.
@@ -66,28 +62,6 @@ def peer_settings(periods, diloco):
 PEERS = {
     30: peer_settings((64, 32, 128, 256), ((64, 4, 10), (32, 4, 7), (32, 1, 0))),
     300: peer_settings((512, 256, 128), ((512, 4, 100), (256, 4, 63), (256, 1, 0))),
-}
-
-LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"
-LORA_RATIO, LORA_STEPS, LORA_LENGTHS, LORA_SEEDS = 30, 300, (75, 150, 300), (0, 1, 2)
-LORA_SETTINGS = {
-    "auto": [{"rtt_ms": 0}],
-    "sparseloco": [
-        {
-            "schedule": f"every({period})",
-            "delay": period,
-            "global_codec": f"chunk_topk(k={k},error_decay={decay})",
-        }
-        for period, k, decay in ((2, 150, 0.95), (2, 150, 0.99), (4, 300, 0.99), (2, 100, 0.99))
-    ],
-    "streaming-diloco": [
-        {
-            "schedule": f"every({4 * delay})",
-            "delay": delay,
-            "outer": f"nesterov(lr={lr},momentum={momentum})",
-        }
-        for delay, lr, momentum in ((3, 0.7, 0.6), (3, 1, 0.3), (5, 1, 0.6))
-    ],
 }
 
 
@@ -156,23 +130,24 @@ def simulated_s(config, parameters, bit_per_s):
 
 
 class Runs:
-    """The runs of one workload, cached by their configuration.
+    """The runs, cached by their configuration.
 
     Without a `ratio`, a run is neither throttled nor padded.
     """
 
-    def __init__(self, workload, cache, only):
-        self.workload, self.cache, self.only, self.step_s = workload, cache, only, STEP_S[workload]
+    def __init__(self, cache, only):
+        self.cache = cache
+        self.only = only
 
     def get(self, method, seed=0, **setting):
         config = {
-            "workload": self.workload,
+            "workload": "transformer",
             "method": method,
             "seed": seed,
             **dict(sorted(setting.items())),
         }
         if "ratio" in config:
-            config["step_s"] = self.step_s
+            config["step_s"] = STEP_S
         key = describe(config)
         attempts = ATTEMPTS if re.search(self.only, key) else 0
         while key not in self.cache.results or overran(self.cache.results[key]):
@@ -188,11 +163,9 @@ class Runs:
         if "ratio" in config:
             parameters = self.get("one-worker", lr=0, steps=5)["parameters"]
             bit_per_s = round(
-                2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * self.step_s)
+                2 * (NODES - 1) / NODES * 32 * parameters / (config["ratio"] * STEP_S)
             )
             link = slow_link(bit_per_s, config.get("rtt_ms", 0))
-        if self.workload == "lora":
-            os.environ["PRETRAINED"] = download(LORA_MODEL)
         result = on_hosts(
             hosts, link, Path(__file__).with_name("time_to_loss_rank.py"), json.dumps(config)
         )
@@ -202,9 +175,7 @@ class Runs:
 
     def tune(self, method, steps):
         """Returns the best learning rate and its loss."""
-        losses = {
-            lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS[self.workload, method]
-        }
+        losses = {lr: self.get(method, lr=lr, steps=steps)["loss"] for lr in LRS}
         return min(losses.items(), key=lambda entry: entry[1])
 
 
@@ -321,7 +292,7 @@ def chart(results):
     )
 
 
-def report_transformer(runs):
+def report(runs):
     lr, target = runs.tune("ddp", TARGET_STEPS)
     print(
         f"\nTransformer: DDP reaches a loss of {target:.3f} in {TARGET_STEPS} steps, with a "
@@ -378,46 +349,7 @@ def report_transformer(runs):
         (ROOT / "docs/images/time-to-loss.svg").write_text(chart(results))
 
 
-def report_lora(runs):
-    """Prints each method's efficiency, as defined by the efficiency benchmark.
-
-    Settings are tuned on the first seed.
-    """
-
-    def ideal(method, seed, lr, steps):
-        return {**runs.get(method, seed, lr=lr, steps=steps), "time_s": steps * runs.step_s}
-
-    def efficiency(seed, run):
-        return relative_time(run, [ideal("ddp", seed, lr, steps) for steps in LORA_LENGTHS])
-
-    def measure(method, setting, seed):
-        if method in LORA_SETTINGS:
-            return runs.get(method, seed, **setting, lr=lr, steps=LORA_STEPS, ratio=LORA_RATIO)
-        return ideal(method, seed, setting["lr"], LORA_STEPS)
-
-    lr, rows = runs.tune("ddp", LORA_STEPS)[0], []
-    print(f"\nLoRA: {LORA_STEPS} steps at R = {LORA_RATIO}, with a learning rate of {lr}.")
-    for method in ("ddp", "one-worker", *LORA_SETTINGS):
-        with unless_missing(f"{method} on lora"):
-            settings = LORA_SETTINGS.get(method) or [{"lr": runs.tune(method, LORA_STEPS)[0]}]
-            best = max(
-                settings, key=lambda setting: efficiency(0, measure(method, setting, 0)).value
-            )
-            seeds = []
-            for seed in LORA_SEEDS:
-                with unless_missing(f"seed {seed} of {method} on lora"):
-                    run = measure(method, best, seed)
-                    seeds.append(
-                        (Estimate(run["loss"]), Estimate(run["time_s"]), efficiency(seed, run))
-                    )
-            rows.append(
-                [method, describe(best), len(seeds), *map(summarize, zip(*seeds), (3, 1, 2))]
-            )
-    print_table(["Method", "Setting", "Seeds", "Loss", "Seconds", "Efficiency"], rows)
-
-
 def main():
-    reports = {"transformer": report_transformer, "lora": report_lora}
     parser = argparse.ArgumentParser("scripts/bench time-to-loss", description=__doc__)
     parser.add_argument(
         "--only",
@@ -438,9 +370,8 @@ def main():
     if arguments.rerun:
         cache.expire(arguments.rerun)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
-    for workload, report in reports.items():
-        with unless_missing(workload):
-            report(Runs(workload, cache, arguments.only))
+    with unless_missing("DDP"):
+        report(Runs(cache, arguments.only))
     print_repeated_runs(cache)
 
 

@@ -19,7 +19,6 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
-from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
@@ -31,43 +30,6 @@ from transformer import CONTEXT, Gpt, Transformer
 
 HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29555
 EVAL_SEQUENCES = 3000
-
-
-class Lora(nn.Module):
-    """A pretrained BERT with LoRA adapters.
-
-    It predicts every seventh token, among those of the text, which shortens a step.
-    """
-
-    BATCH = 4
-
-    def __init__(self, text):
-        from peft import LoraConfig, get_peft_model
-        from transformers import AutoTokenizer, BertForMaskedLM
-
-        super().__init__()
-        self.tokenizer = AutoTokenizer.from_pretrained(os.environ["PRETRAINED"])
-        self.vocabulary, self.tokens = torch.tensor(self.tokenizer.encode(text)).unique(
-            return_inverse=True
-        )
-        pretrained = BertForMaskedLM.from_pretrained(os.environ["PRETRAINED"]).requires_grad_(False)
-        self.bert = get_peft_model(
-            pretrained.bert, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear")
-        )
-        self.transform, decoder = (
-            pretrained.cls.predictions.transform,
-            pretrained.get_output_embeddings(),
-        )
-        self.decoder = decoder.weight[self.vocabulary], decoder.bias[self.vocabulary]
-
-    def forward(self, sequences):
-        inputs, masked = self.vocabulary[sequences], slice(5, -1, 7)
-        inputs[:, 0], inputs[:, -1] = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
-        inputs[:, masked] = self.tokenizer.mask_token_id
-        logits = functional.linear(
-            self.transform(self.bert(inputs).last_hidden_state[:, masked]), *self.decoder
-        )
-        return functional.cross_entropy(logits.flatten(0, 1), sequences[:, masked].flatten())
 
 
 def ddp(config, model, optimizer):
@@ -289,7 +251,6 @@ def main():
     text = pathlib.Path(os.environ["TACIT_DATA"], "tinyshakespeare/input.txt").read_text()
     model = {
         "transformer": Transformer,
-        "lora": Lora,
         "gpt-168k": lambda _: Gpt(64, 2, 4),
         "gpt-11m": lambda _: Gpt(384, 6, 6),
     }[config.workload](text)

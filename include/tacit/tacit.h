@@ -170,7 +170,7 @@ int tacit_open(const char* method, tacit_session** session);
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
  *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
- *   embeddings           Comma-separated names of the parameters whose rows are looked up, as by token.
+ *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.

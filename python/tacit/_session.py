@@ -114,7 +114,7 @@ class Session:
             resumed_step=resumed_step,
             state_count=state_count,
             adaptive_optimizer=int(adaptive_optimizer),
-            embeddings=",".join(embeddings),
+            embeddings="\n".join(embeddings),
         )
         self._set(keys)
 

@@ -4,6 +4,7 @@
 
 #include <fstream>
 #include <nlohmann/json.hpp>
+#include <numeric>
 
 #include "algorithms/schedule/round_planner.h"
 #include "harness.h"
@@ -48,7 +49,7 @@ RunCase run_of(const std::string& link, long steps, const std::string& schedule 
 // Returns a run with so many nodes that an all-gather would need a long period.
 RunCase scattering_run(long steps) {
   return {with_adamw("auto"), "quadratic(dim=100000, heterogeneity=0.1)",
-          "sim(nodes=12, step_ms=20, " + link_of(30) + ")", steps, steps};
+          "sim(nodes=32, step_ms=20, " + link_of(30) + ")", steps, steps};
 }
 
 struct LoggedRun {
@@ -505,7 +506,7 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
 }
 
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.
-double committed_updates(float momentum) {
+double committed_updates(float momentum, double unsampled_energy = 0) {
   UpdateSamples samples(1'000'000);
   std::vector<float> update(samples.latest().size());
   for (std::uint64_t step = 0; step < 1000; ++step) {
@@ -514,6 +515,8 @@ double committed_updates(float momentum) {
     tacit_pass pass{};
     samples.request(pass);
     std::ranges::copy(update, pass.samples);
+    const double energy = std::inner_product(update.begin(), update.end(), update.begin(), 0.0);
+    samples.observe((1 + unsampled_energy) * energy * static_cast<double>(pass.sample_stride));
   }
   return samples.committed_updates();
 }
@@ -523,6 +526,7 @@ TEST(UpdateSamples, EstimateTheMovementToWhichMomentumHasCommitted) {
   EXPECT_NEAR(committed_updates(0.9F), 9, 1.5);
   EXPECT_NEAR(committed_updates(0.99F), 99, 15);
   EXPECT_EQ(committed_updates(-0.9F), 0) << "oscillating updates";
+  EXPECT_LT(committed_updates(0.9F, 3), 0.5) << "a few large elements between the samples";
   EXPECT_EQ(UpdateSamples(1).committed_updates(), 0) << "before the first update";
 }
 

@@ -109,7 +109,7 @@ class ScatteringSites(Sites):
 
     def mean(self, messages):
         arrived = self.sent_mean
-        total = 0.95 * self.mean_residual + super().mean(messages)
+        total = self.mean_residual + super().mean(messages)
         self.sent_mean = self.sparse(total)
         self.mean_residual = total - self.sent_mean
         return arrived

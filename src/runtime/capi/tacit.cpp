@@ -176,7 +176,7 @@ tacit::Layout layout_of(const tacit::BoundTensors& tensors) {
 
 void mark_embeddings(const std::string& names, tacit::Layout& layout) {
   std::istringstream list(names);
-  for (std::string name; std::getline(list, name, ',');) {
+  for (std::string name; std::getline(list, name, '\n');) {
     const auto tensor = std::ranges::find(layout.tensors, name, &tacit::TensorInfo::name);
     if (tensor == layout.tensors.end()) fail("embeddings: there is no parameter named '{}'", name);
     tensor->is_embedding = true;

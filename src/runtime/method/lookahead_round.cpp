@@ -12,16 +12,20 @@ void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
+// The lead hides the time that an element waits to be sent, so dense messages have none. A node's message
+// predicts the mean that is in flight, but that of a long period is mostly its own noise.
 LookaheadRound::Weights LookaheadRound::planned_weights() const {
+  constexpr float kept_drift = 0.5F;
   const DelayTiming& timing = node_.schedule.delay_timing();
-  const auto steps = static_cast<float>(is_delayed_ ? timing.due_step - timing.sent_step : 1);
+  const auto steps = static_cast<float>(is_delayed_ ? timing.due_step - timing.sent_step
+                                                    : std::max(1L, node_.schedule.period()));
   const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
-  const double max_lead = 2 * (std::sqrt(all_reduce_.next_format().group_size) - 1) / steps;
+  const double max_lead = (std::sqrt(all_reduce_.next_format().group_size) - 1) / steps;
   return {.factor = scalars_.scale().factor(),
           .decay = static_cast<float>(node_.method.global_codec->error_decay),
           .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
           .share = all_reduce_.own_share(),
-          .keep = is_delayed_ ? 0.5F : 0,
+          .keep = is_delayed_ ? kept_drift : 0,
           .lookahead = rounds_in_flight / std::sqrt(steps)};
 }
 
@@ -114,6 +118,7 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   samples_.request(pass);
   const double squared_norm =
       node_.config.is_external ? run_in_storage(pass).squared_norm : run_on_parameters(pass);
+  samples_.observe(squared_norm);
   const Key key = node_.keys(Channel::average, node_.batch.step).shared;
   return {squared_norm, UpdateScale::project(samples_.latest(), key)};
 }

@@ -13,7 +13,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       lookahead_(settings.method.looks_ahead ? std::make_optional<LookaheadRound>(context_, scalars_)
                                              : std::nullopt),
       delayed_(context_, gossip_, delayed_average(), scalars_),
-      drift_(context_),
+      drift_round_(context_),
       probe_(context_) {}
 
 Buffer Node::model() {  // NOLINT(readability-make-member-function-const): writes to a buffer
@@ -248,7 +248,8 @@ void Node::open_round() {
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
-  if (const auto drift = drift_.close(); drift && !averages_now) context_.schedule.state().on_drift(*drift);
+  if (const auto drift = drift_round_.close(); drift && !averages_now)
+    context_.schedule.state().on_drift(*drift);
   if (rounds.applies_delayed) delayed_.apply();
   if (rounds.is_delayed) {
     delayed_.send();
@@ -258,7 +259,7 @@ void Node::open_round() {
       context_.step_outer(context_.parameters.all(), parameters(), parameters());
     open_blocking_round();
   }
-  if (method.schedule->wants_drift && !averages_now) drift_.open();
+  if (method.schedule->wants_drift && !averages_now) drift_round_.open();
   if (!method.has_global_rounds() && (context_.batch.step + 1) % method.recipe.stop_check_every == 0)
     voting_.open(context_.engine, context_.batch.step, context_.phase, context_.votes.pack());
 }
@@ -293,7 +294,7 @@ bool Node::close_round() {
 }
 
 void Node::finish() {
-  drift_.close();
+  drift_round_.close();
   const double weight = scalars_.next_weight();
   // The run ends with the shared model, so the steps since the last round must reach it.
   if (lookahead_ && !context_.schedule.anchor_is_stale() && context_.stats.timed_steps > 0)

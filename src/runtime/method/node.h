@@ -100,12 +100,12 @@ class Node {
   void begin_phase() { ++context_.phase; }
   [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
-    return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_.must_wait();
+    return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_round_.must_wait();
   }
   [[nodiscard]] bool close_must_wait() const {
     return blocking_.sent_in(context_.phase) || voting_.status.sent_in(context_.phase);
   }
-  [[nodiscard]] bool finish_must_wait() const { return delayed_.must_wait() || drift_.must_wait(); }
+  [[nodiscard]] bool finish_must_wait() const { return delayed_.must_wait() || drift_round_.must_wait(); }
 
   // Votes to stop the run in all later rounds.
   void vote_stop() { context_.votes.stop = 1; }
@@ -177,7 +177,7 @@ class Node {
   AveragingRound averaging_;
   std::optional<LookaheadRound> lookahead_;
   DelayedRound delayed_;
-  DriftRound drift_;
+  DriftRound drift_round_;
   LinkProbe probe_;
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step

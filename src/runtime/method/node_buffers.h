@@ -39,7 +39,7 @@ struct NodeBuffers {
   // anchor serves that purpose, and it completes 16-bit parameters. It may be the same buffer as `received`.
   Buffer reference;
   Buffer gradient_residual, model_residual;  // error feedback of biased codecs
-  Buffer drift;                              // lookahead: two bfloat16 values per element; see tacit_pass
+  Buffer drift;                              // lookahead: one bfloat16 per parameter; see tacit_pass
   // CHOCO-SGD: this node's model as its neighbors know it, and the weighted average of the public copies of
   // this node and its neighbors.
   Buffer public_copy, neighbor_average;

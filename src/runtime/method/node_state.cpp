@@ -22,7 +22,7 @@ void Node::serialize(Archive& archive) {
   serialize_common(archive);
   archive.scalar("push_sum_mass", context_.mass);
   if (context_.method.schedule->adapts_to_link) archive.scalar("wait_term", context_.wait_term);
-  if (context_.method.schedule->wants_drift) drift_.serialize(archive);
+  if (context_.method.schedule->wants_drift) drift_round_.serialize(archive);
   gossip_.serialize(archive);
   archive.scalar("dropped_steps", context_.dropped_steps);
   gradients_.serialize_compressor(archive);

@@ -104,7 +104,8 @@ void RowWeights::receive(std::span<const Message> messages) {
       sum += weight * from_code(code);
       total += weight;
     }
-    others_[static_cast<std::size_t>(next_row_++) % others_.size()] = total > 0 ? sum / total : NAN;
+    if (total > 0) others_[static_cast<std::size_t>(next_row_) % others_.size()] = sum / total;
+    ++next_row_;
   }
 }
 

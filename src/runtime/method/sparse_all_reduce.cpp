@@ -218,9 +218,7 @@ void SparseAllReduce::read_updates() {
 }
 
 void SparseAllReduce::accumulate_slice() {
-  constexpr float decay = 0.95F;  // no node's gradients see this residual, so they cannot correct it
   holds_slice_ = true;
-  ops::combine(slice_residual_, std::array{Term{decay, slice_residual_}});
   add_mean(slices_[rank()], slice_residual_);
 }
 
@@ -279,7 +277,7 @@ void SparseAllReduce::clear_residual() {
 
 void SparseAllReduce::serialize(Archive& archive) {
   archive.scalar("own_share", own_share_);
-  if (slices_.empty()) return;
+  if (slices_.empty() || !(archive.loading() || holds_slice_)) return;
   if (archive.loading() && !archive.contains("slice_residual", slice_residual_.size)) return clear_residual();
   archive.buffer("slice_residual", slice_residual_.span(), /*is_rank_local=*/true);
   holds_slice_ = holds_slice_ || archive.loading();

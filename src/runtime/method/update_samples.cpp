@@ -1,7 +1,7 @@
 #include "method/update_samples.h"
 
 #include <algorithm>
-#include <cmath>
+#include <limits>
 
 namespace tacit {
 namespace {
@@ -24,25 +24,33 @@ void UpdateSamples::request(tacit_pass& pass) {
   pass.samples = latest_.data();
 }
 
-double UpdateSamples::committed_updates() const {
+// A few elements that oscillate may lie between the samples. They show in the norm, so the energy that the
+// samples cannot explain counts as uncorrelated.
+void UpdateSamples::observe(double squared_norm) {
+  constexpr double sampling_margin = 2;
+  double energy = 0;
   double product = 0;
   double squared_distance = 0;
   for (std::size_t k = 0; k < latest_.size(); ++k) {
     const double latest = latest_[k];
+    energy += latest * latest;
     product += latest * previous_[k];
     squared_distance += (latest - previous_[k]) * (latest - previous_[k]);
   }
-  if (!(product > 0)) return 0;
-  return squared_distance > 0 ? 2 * product / squared_distance : INFINITY;
+  const double unexplained = squared_norm / static_cast<double>(stride_) - sampling_margin * energy;
+  const double uncorrelated = squared_distance / 2 + std::max(0.0, unexplained);
+  const double resolution = std::numeric_limits<float>::epsilon() * energy;
+  committed_updates_ = product > 0 ? product / std::max(uncorrelated, resolution) : 0;
 }
 
 void UpdateSamples::clear() {
+  committed_updates_ = 0;
   std::ranges::fill(latest_, 0.0F);
 }
 
 void UpdateSamples::serialize(Archive& archive) {
   archive.buffer("latest_update", latest_);
-  archive.buffer("previous_update", previous_);
+  archive.scalar("committed_updates", committed_updates_);
 }
 
 }  // namespace tacit

@@ -15,17 +15,19 @@ class UpdateSamples {
 
   // Makes a pass store the samples of the next update.
   void request(tacit_pass& pass);
+  // Updates the estimate after that pass, given the squared norm of the whole update.
+  void observe(double squared_norm);
   [[nodiscard]] ConstVec latest() const { return latest_; }
-  // Returns how many times the latest update the optimizer is expected to move further, which may be
-  // infinite. This is beta / (1 - beta), where beta is the correlation of consecutive updates, or 0 if that
-  // is negative.
-  [[nodiscard]] double committed_updates() const;
+  // Returns how many times the latest update the optimizer is expected to move further. This is
+  // beta / (1 - beta), where beta is the correlation of consecutive updates, or 0 if that is negative.
+  [[nodiscard]] double committed_updates() const { return committed_updates_; }
   void clear();
   void serialize(Archive& archive);
 
  private:
   const std::size_t stride_;
   std::vector<float> latest_, previous_;
+  double committed_updates_ = 0;
 };
 
 }  // namespace tacit

@@ -219,7 +219,17 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
                 True,
             )
         ]
-        update = Update(own, earlier, 1.25, 0.9, 0.625, 0.15, 0.5, [], range(0))
+        update = Update(
+            own,
+            earlier,
+            factor=1.25,
+            decay=0.9,
+            lead=0.625,
+            share=0.15,
+            keep=0.5,
+            matrices=[],
+            sampled=range(0),
+        )
         kernels.sender(update, vectors.new_zeros(1))(piece)
         earlier = own
     return vectors.cpu()

@@ -344,10 +344,9 @@ class Replica:
 
     def _find_embeddings(self) -> list[str]:
         weights = {
-            id(parameter)
+            id(dict(layer.named_parameters()).get("weight"))
             for layer in self.module.modules()
             if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag)
-            for parameter in layer.parameters()
         }
         return [name for name, parameter in self.parameters.items() if id(parameter) in weights]
 

@@ -14,7 +14,7 @@ using codec::sparse::max_bits, codec::sparse::min_bits;
 // Fitted to transformers on 2 to 16 nodes.
 constexpr double period_cost = 0.4;
 constexpr double delay_cost = 1.0 / 40;
-constexpr double compression_cost = 1.0 / 130;
+constexpr double compression_cost = 1.0 / 75;
 constexpr int max_fitted_nodes = 16;
 
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
@@ -38,10 +38,9 @@ double round_down(double bits) {
 }  // namespace
 
 StepModel::StepModel(int nodes, double period, double delay, double sensitivity) {
-  const double peers = std::min(nodes, max_fitted_nodes) - 1;
-  staleness =
-      1 + sensitivity * std::sqrt(peers) * (period_cost * (std::sqrt(period) - 1) + delay_cost * delay);
-  compression = sensitivity * peers * compression_cost * period;
+  const double weight = sensitivity * std::sqrt(std::min(nodes, max_fitted_nodes) - 1);
+  staleness = 1 + weight * (period_cost * (std::sqrt(period) - 1) + delay_cost * delay);
+  compression = weight * compression_cost * period;
 }
 
 double StepModel::ratio(double bits) const {
@@ -49,7 +48,8 @@ double StepModel::ratio(double bits) const {
 }
 
 StepModel RoundPlanner::step_model(const RoundPlan& plan) const {
-  StepModel model(limits_.nodes, static_cast<double>(plan.period), static_cast<double>(plan.delay()),
+  const long period = std::max(plan.period, plan.delay());  // a pipelined round spans two
+  StepModel model(limits_.nodes, static_cast<double>(period), static_cast<double>(plan.delay()),
                   limits_.sensitivity);
   if (plan.message.scatters) model.compression *= 4;  // the mean is compressed again
   return model;

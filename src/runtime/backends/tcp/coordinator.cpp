@@ -438,6 +438,7 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   if (next.members.empty() || next.members.front() != members_.rank()) {
     return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
   }
+  // Without a loss, the job depends on a silent site no more than before.
   const bool may_start = lost.empty() ? is_quorum(next.members) : is_responsive_quorum(next.members);
   if (!may_start) {
     for (const int rank : lost) drop(rank);

@@ -119,6 +119,8 @@ class Study:
 
     def train(self, method, flags, lr, *, nodes=None, ratio=0, length=1, seed=0, ready=True):
         workload = self.workload
+        if workload.same_batch_as and flags == SYNCHRONOUS and not nodes:
+            workload = self.workloads[workload.same_batch_as]
         nodes, steps = nodes or workload.nodes, round(length * workload.steps)
         inner = workload.inner.format(lr=lr, warmup=min(100, steps // 5))
         task = (

@@ -21,6 +21,7 @@ class Workload:
     reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     scales: str = ""  # the workload with fewer workers whose final loss is the target
+    same_batch_as: str = ""  # the workload whose synchronous runs also apply to this one
     # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the
     # model.
     step_copies: int = 0
@@ -143,7 +144,11 @@ CORPORA = Workload(
 WORKLOADS = {
     "corpora": CORPORA,
     "corpora-8": replace(
-        CORPORA, task=CORPORA.task.replace("batch=8", "batch=4"), nodes=8, ratios=(30,)
+        CORPORA,
+        task=CORPORA.task.replace("batch=8", "batch=4"),
+        nodes=8,
+        ratios=(30,),
+        same_batch_as="corpora",
     ),
     "corpora-non-iid": replace(
         CORPORA,

@@ -103,7 +103,7 @@ class LookaheadRun(Run):
         keys = self.keys(step, AVERAGE)
         period = self.recipe.delay
         s = F32(self.scale.gain * self.scale.length)
-        c = F32(np.clip(self.committed, 0, (round(1 / codec.density) ** 0.5 - 1) / period))
+        c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0
         u = s * change
         q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)

@@ -16,7 +16,7 @@ class Sites:
 
     def __init__(self, model, parts, period, group_size, sparse):
         self.parts = parts[:, None]
-        self.max_lead = (group_size**0.5 - 1) / period
+        self.max_lead = min((group_size - 1) / 2, 9) / period
         self.lookahead = period**-0.5
         self.sparse = sparse
         self.a = model

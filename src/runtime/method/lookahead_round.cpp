@@ -16,11 +16,13 @@ void LookaheadRound::begin_message() {
 // predicts the mean that is in flight, but that of a long period is mostly its own noise.
 LookaheadRound::Weights LookaheadRound::planned_weights() const {
   constexpr float kept_drift = 0.5F;
+  constexpr double max_lead_steps = 9;  // for a momentum of 0.9; more is less stable, and no better
   const DelayTiming& timing = node_.schedule.delay_timing();
   const auto steps = static_cast<float>(is_delayed_ ? timing.due_step - timing.sent_step
                                                     : std::max(1L, node_.schedule.period()));
   const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
-  const double max_lead = (std::sqrt(all_reduce_.next_format().group_size) - 1) / steps;
+  const double mean_wait = static_cast<double>(all_reduce_.next_format().group_size - 1) / 2;
+  const double max_lead = std::min(mean_wait, max_lead_steps) / steps;
   return {.factor = scalars_.scale().factor(),
           .decay = static_cast<float>(node_.method.global_codec->error_decay),
           .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),

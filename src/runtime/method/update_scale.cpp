@@ -41,9 +41,9 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
 
   own_energy_ = length_decay * own_energy_ + own;
   mean_energy_ = length_decay * mean_energy_ + mean;
-  if (restores_length_ && mean_energy_ > 0) {
-    const double diversity = std::clamp(own_energy_ / mean_energy_, 1.0, static_cast<double>(nodes));
-    length_ratio_ = std::sqrt(diversity);
+  if (restores_length_ && own_energy_ > 0) {
+    const double diversity = own_energy_ < nodes * mean_energy_ ? own_energy_ / mean_energy_ : nodes;
+    length_ratio_ = std::sqrt(std::max(diversity, 1.0));
   }
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;

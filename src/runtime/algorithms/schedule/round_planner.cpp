@@ -64,8 +64,13 @@ double RoundPlanner::all_reduce_s(double element_bytes) const {
          2.0 * (limits_.nodes - 1) / limits_.nodes * element_bytes * link_.elements * link_.s_per_byte;
 }
 
+// The sparsest messages are only for large models: a fraction of a packet is mostly headers, and too short to
+// time the link.
 double RoundPlanner::smallest_bits() const {
-  return std::clamp(8 * min_bytes / link_.elements, min_bits, max_bits);
+  constexpr double timed_bytes = 800;
+  constexpr double small_model_bits = 0.07;
+  const double timed_bits = std::min(8 * timed_bytes / link_.elements, small_model_bits);
+  return std::clamp(std::max(timed_bits, 8 * min_bytes / link_.elements), min_bits, max_bits);
 }
 
 double RoundPlanner::elements_per_peer(const MessagePlan& message) const {

@@ -58,6 +58,7 @@ nav:
   - Concepts:
       - Architecture: concepts/architecture.md
       - Averaging schedules: concepts/schedules.md
+      - The update rule: concepts/update-rule.md
       - Gossip: concepts/gossip.md
       - Compression: concepts/compression.md
       - Backends: concepts/backends.md

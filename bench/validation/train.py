@@ -85,11 +85,14 @@ def train_site(index, training, hosts):
         training.task(*next_batch()).backward()
         time.sleep(max(0, deadline_s - time.monotonic()))
         training.step()
+    stats = site.stats()
     site.end()
     if index == 0:
         training.report(
             time_s=round(time.monotonic() - start_s, 1),
             bytes_per_step=sent_bytes() // training.steps,
+            period=stats["period"],
+            bits_per_parameter=stats["bits_per_parameter"],
         )
 
 

@@ -45,10 +45,11 @@ class Sparse(Codec):
 
 
 class UpdateScale:
-    """The factor s = gain * length."""
+    """The estimates behind the factor s."""
 
     def __init__(self, restores_length):
-        self.restores_length, self.gain, self.length, self.margin = restores_length, 1, 1, np.inf
+        self.restores_length, self.gain, self.margin = restores_length, 1, np.inf
+        self.diversity = 1
         self.own = self.common = self.usual = 0
 
     def observe(self, u, key):
@@ -63,8 +64,7 @@ class UpdateScale:
         self.own = 0.98 * self.own + (projections**2).sum() / nodes
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
         if self.restores_length:
-            diversity = np.clip(self.own / self.common, 1, nodes)
-            self.length = diversity**0.5
+            self.diversity = np.clip(self.own / self.common, 1, nodes)
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
@@ -102,7 +102,8 @@ class LookaheadRun(Run):
         codec = self.averagers[0]
         keys = self.keys(step, AVERAGE)
         period = self.recipe.delay
-        s = F32(self.scale.gain * self.scale.length)
+        diversity = 1 + (self.scale.diversity - 1) * np.maximum(self.committed / 9, 1)
+        s = F32(self.scale.gain * np.sqrt(np.minimum(diversity, self.n)))
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0
         u = s * change

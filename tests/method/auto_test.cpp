@@ -502,9 +502,17 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   adam.observe({1, 1, 0.25}, 4);
   coherent.observe({1, 1, 1}, 4);
   sgd.observe({1, 1, 0.25}, 4);
-  EXPECT_EQ(adam.factor(), 2);
-  EXPECT_EQ(coherent.factor(), 1);
-  EXPECT_EQ(sgd.factor(), 1);
+  EXPECT_EQ(adam.factor(1, 4), 2);
+  EXPECT_EQ(coherent.factor(1, 4), 1);
+  EXPECT_EQ(sgd.factor(1, 4), 1);
+}
+
+TEST(UpdateScale, LengthensPersistentUpdatesUpToIndependentOnes) {
+  UpdateScale scale(true);
+  scale.observe({1, 1.25, 1}, 4);
+  EXPECT_EQ(scale.factor(0, 4), scale.factor(1, 4));
+  EXPECT_EQ(scale.factor(5, 4), 1.5);
+  EXPECT_EQ(scale.factor(100, 4), 2);
 }
 
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.

@@ -23,12 +23,13 @@ LookaheadRound::Weights LookaheadRound::planned_weights() const {
   const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
   const double mean_wait = static_cast<double>(all_reduce_.next_format().group_size - 1) / 2;
   const double max_lead = std::min(mean_wait, max_lead_steps) / steps;
-  return {.factor = scalars_.scale().factor(),
-          .decay = static_cast<float>(node_.method.global_codec->error_decay),
-          .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
-          .share = all_reduce_.own_share(),
-          .keep = is_delayed_ ? kept_drift : 0,
-          .lookahead = rounds_in_flight / std::sqrt(steps)};
+  return {
+      .factor = scalars_.scale().factor(samples_.committed_updates() / max_lead_steps, node_.engine.size()),
+      .decay = static_cast<float>(node_.method.global_codec->error_decay),
+      .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
+      .share = all_reduce_.own_share(),
+      .keep = is_delayed_ ? kept_drift : 0,
+      .lookahead = rounds_in_flight / std::sqrt(steps)};
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {

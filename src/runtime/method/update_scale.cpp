@@ -5,6 +5,13 @@
 
 namespace tacit {
 
+// Under a steady gradient, momentum averages out most of the noise by which the optimizer has divided, so the
+// updates agree more than the gradients do.
+float UpdateScale::factor(double persistence, int nodes) const {
+  const double diversity = 1 + (diversity_ - 1) * std::max(persistence, 1.0);
+  return static_cast<float>(gain_ * std::sqrt(std::min<double>(diversity, nodes)));
+}
+
 std::array<double, UpdateScale::projections> UpdateScale::project(std::span<const float> samples, Key key) {
   std::array<double, projections> sums{};
   std::uint64_t signs = 0;
@@ -43,7 +50,7 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
   mean_energy_ = length_decay * mean_energy_ + mean;
   if (restores_length_ && own_energy_ > 0) {
     const double diversity = own_energy_ < nodes * mean_energy_ ? own_energy_ / mean_energy_ : nodes;
-    length_ratio_ = std::sqrt(std::max(diversity, 1.0));
+    diversity_ = std::max(diversity, 1.0);
   }
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
@@ -58,7 +65,7 @@ void UpdateScale::serialize(Archive& base) {
   PrefixedArchive archive(base, "rescale.");
   archive.scalar("own_energy", own_energy_);
   archive.scalar("mean_energy", mean_energy_);
-  archive.scalar("length_ratio", length_ratio_);
+  archive.scalar("diversity", diversity_);
   archive.scalar("usual_energy", usual_energy_);
   archive.scalar("gain", gain_);
 }

@@ -22,7 +22,8 @@ class UpdateScale {
 
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
-  [[nodiscard]] float factor() const { return static_cast<float>(gain_ * length_ratio_); }
+  // `persistence` is how many times longer the updates keep their direction than momentum explains.
+  [[nodiscard]] float factor(double persistence, int nodes) const;
   struct Update {
     double squared_norm = 0;
     std::array<double, UpdateScale::projections> projections = {};
@@ -40,8 +41,8 @@ class UpdateScale {
  private:
   const bool restores_length_;
   double own_energy_ = 0, mean_energy_ = 0;  // moving sums
-  double length_ratio_ = 1;
-  double usual_energy_ = 0;  // moving average of the whole updates' energy
+  double diversity_ = 1;                     // their ratio
+  double usual_energy_ = 0;                  // moving average of the whole updates' energy
   double gain_ = 1;
 };
 

@@ -113,8 +113,8 @@ def run_pass(kernels):
     drift = vectors[3].bfloat16()
     for part in (slice(layout.block_size), slice(layout.block_size, None)):
         send(Piece(span[part], *vectors[:3, part], drift[part]))
-    assert torch.equal(vectors[0], vectors[1] + drift)
-    return vectors[1:], results, drift
+    model_error = vectors[0] - (vectors[1] + drift)
+    return model_error, vectors[1:], results, drift
 
 
 def compare_with_host(expected_name):
@@ -128,7 +128,9 @@ def compare_with_host(expected_name):
                 name,
                 len(values),
             )
-    for actual, expected in zip(run_pass(kernels), run_pass(host)):
+    passes = run_pass(kernels), run_pass(host)
+    assert not any(model_error.any() for model_error, *_ in passes)
+    for actual, expected in zip(*passes):
         tolerance = max(1e-5, torch.finfo(expected.dtype).eps)
         torch.testing.assert_close(actual, expected, rtol=tolerance, atol=1e-5)
     with selftest.process_group(CPU):

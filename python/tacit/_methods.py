@@ -135,7 +135,7 @@ class Auto(Method):
             the link.
     """
 
-    sensitivity: float = 1
+    sensitivity: float = 2
     max_mbit_per_s: float | None = None
     max_period: int = 1000
     replay: str | os.PathLike[str] | None = None

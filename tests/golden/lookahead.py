@@ -102,7 +102,7 @@ class LookaheadRun(Run):
         codec = self.averagers[0]
         keys = self.keys(step, AVERAGE)
         period = self.recipe.delay
-        diversity = 1 + (self.scale.diversity - 1) * np.maximum(self.committed / 9, 1)
+        diversity = 1 + (self.scale.diversity - 1) * np.clip(self.committed / 9, 1, 19)
         s = F32(self.scale.gain * np.sqrt(np.minimum(diversity, self.n)))
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0

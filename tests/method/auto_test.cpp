@@ -126,8 +126,8 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   };
   const auto [period, bits] = plan_for(0.04);
   EXPECT_EQ(plan_for(0).first, 1);
-  EXPECT_EQ(period, 3);
-  EXPECT_GE(bits / 3, plan_for(0).second);
+  EXPECT_EQ(period, 2);
+  EXPECT_GE(bits / 2, plan_for(0).second);
 }
 
 TEST(Auto, WaitsForEachChangeToBeAnnouncedBetweenSites) {
@@ -248,7 +248,7 @@ TEST(Auto, SettlesOnAPeriodThatPaysForASlowCodec) {
     EXPECT_LT(plan.step, 100) << codec_s;
     const auto slowdown = [&](double period, double bits) {
       return (1 + codec_s * (1 + 3 * bits) / (0.5 * period)) *
-             schedule::StepModel(2, period, period).ratio(bits);
+             schedule::StepModel(2, period, period, /*sensitivity=*/2).ratio(bits);
     };
     for (const double period : {1, 2, 3, 5, 8, 16}) {
       for (const double bits : {0.07, 0.1, 0.2, 0.4})

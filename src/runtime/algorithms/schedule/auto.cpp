@@ -73,7 +73,7 @@ class AutoState final : public ScheduleState {
 
   // Gives up synchronous training once the waits above the tolerated one add up. One stall does not suffice.
   void on_wait_fraction(double wait_fraction) override {
-    constexpr double max_per_step = 4, limit = 11;  // in steps of computation
+    constexpr double max_per_step = 4, limit = 9;  // in steps of computation
     const double excess =
         std::min(wait_fraction / std::max(1 - wait_fraction, 0.0), max_per_step) - tolerated_wait_;
     excess_wait_ = std::max(0.0, excess_wait_ + excess);
@@ -229,7 +229,7 @@ Replay read_plans(const std::string& file) {
 
 std::unique_ptr<Schedule> make_auto(Args& args) {
   const double sensitivity = args.number(
-      "sensitivity", 1,
+      "sensitivity", 2,
       "Factor on the predicted cost of stale and compressed updates; a higher one spends more time on rounds",
       between(1e-3, 1e12));
   const double max_mbit_per_s = args.number(

@@ -98,9 +98,9 @@ typedef struct tacit_storage {
   /* Blocks until the work that is queued on the tensors' device has finished, so that it can be timed.
    * Optional. */
   int (*synchronize)(void* user);
-  /* Optional, for a site whose method has TACIT_METHOD_LOOKAHEAD. The caller then keeps the shared model,
-   * the residual and the drift wherever it likes, and the session holds only a log of rounds, and a copy of
-   * the model while it joins. For the parameters, `read` and `write` access the shared model. */
+  /* Optional, for TACIT_METHOD_LOOKAHEAD on a site or with a tacit_network. The caller then keeps the shared
+   * model, the residual and the drift wherever it likes, and the session holds only a log of rounds, and a
+   * copy of the model while it joins. For the parameters, `read` and `write` access the shared model. */
   int (*run_pass)(void* user, tacit_pass* pass);
   /* Optional, with `run_pass`. Stores the checksum of `size` elements of the shared model from `first` on:
    * the sum of (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model, reinterpreted as a

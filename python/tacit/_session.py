@@ -9,6 +9,7 @@ import json
 import math
 import os
 import re
+import socket
 import subprocess
 import sys
 import weakref
@@ -363,6 +364,12 @@ class Session:
     def _set_storage(self, storage: _callbacks.Storage) -> None:
         self._callbacks.append(storage)
         check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
+
+    def _set_sockets(self, rank: int, peers: Mapping[int, socket.socket]) -> None:
+        descriptors = (ctypes.c_int * (len(peers) + 1))()
+        for peer, connection in peers.items():
+            descriptors[peer] = connection.fileno()
+        check(library.tacit_set_sockets(self._handle, rank, len(descriptors), descriptors))
 
     def _set_moment_callback(self, read: Callable[[int, int], None]) -> None:
         self._callbacks.append(callback := _callbacks.moment_callback(read))

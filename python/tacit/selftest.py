@@ -88,20 +88,11 @@ def process_group(device: torch.device) -> Iterator[None]:
 def training(
     codec: str, gradient: torch.Tensor, location: str
 ) -> Iterator[tuple[torch.Tensor, torch.optim.Optimizer]]:
-    """Yield a vector of weights with a constant gradient, and its optimizer.
-
-    Each rank is a site.
-    """
+    """Yield a vector of weights with a constant gradient, and its optimizer."""
+    dist.broadcast(gradient, 0)
     model = torch.nn.ParameterList([torch.zeros_like(gradient)])
     model[0].grad, optimizer = gradient, torch.optim.SGD(model.parameters(), lr=1)
-    with Site(
-        model,
-        optimizer,
-        sparse(codec),
-        batch_size=1,
-        per="process",
-        state_location=location,
-    ):
+    with Site(model, optimizer, sparse(codec), batch_size=1, state_location=location):
         yield model[0], optimizer
 
 
@@ -126,7 +117,7 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
         model.register_comm_hook(state, comm_hook)
         end = state.session.end
     else:
-        end = Site(model, optimizer, method, batch_size=1, per="process").end
+        end = Site(model, optimizer, method, batch_size=1, backend="torch").end
     model(pattern * (2 * dist.get_rank() + 1)).backward()
     optimizer.step()
     end()
@@ -135,31 +126,24 @@ def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
 
 
 def auto_learns(is_sharded: bool, device: torch.device) -> bool:
-    """Return whether the default method learns a mapping and ends with one model.
+    """Return whether the sparse rounds of `auto` learn a mapping and end with one model.
 
     Each rank sees only a part of the mapping.
     """
     torch.manual_seed(0)
     size, tokens = dist.get_world_size(), torch.arange(256, device=device)
-    model = torch.nn.Sequential(
+    model: torch.nn.Module = torch.nn.Sequential(
         torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))
     ).to(device)
     if is_sharded:
-        sites = 2 - size % 2
-        mesh = init_device_mesh(
-            device.type, (sites, size // sites), mesh_dim_names=("site", "shard")
-        )
-        fsdp.fully_shard(model, mesh=mesh["shard"])
-    optimizer, own = torch.optim.AdamW(model.parameters(), 0.01), tokens[dist.get_rank() :: size]
-    with Site(
-        model,
-        optimizer,
-        batch_size=1,
-        per="host" if is_sharded else "process",
-        state_location="device",
-    ):
+        fsdp.fully_shard(model, mesh=init_device_mesh(device.type, (size,)))
+    else:
+        model = DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    own = tokens[dist.get_rank() :: size]
+    method = Recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
+    with Site(model, optimizer, method, batch_size=1, state_location="device"):
         for _ in range(100):
-            time.sleep(0.01)
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(own), own).backward()
             optimizer.step()
@@ -297,7 +281,7 @@ def main() -> int:
             check(
                 name,
                 auto_learns(is_sharded, device),
-                "the loss stays high, or differs between the sites",
+                "the loss stays high, or differs between the ranks",
             )
         source = torch.ones(size, device=device)
         target = source.clone()

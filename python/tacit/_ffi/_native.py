@@ -151,8 +151,10 @@ def _load() -> ctypes.CDLL:
     ) = None
     library.tacit_send_piece.restype = real
     library.tacit_member_name.restype = text
+    library.tacit_tunnel_close.restype = None
     library.tacit_open.argtypes = text, pointer
-    arguments_after_session: dict[str, tuple[type, ...]] = {
+    library.tacit_tunnel_open.argtypes = text, pointer
+    arguments_after_handle: dict[str, tuple[type, ...]] = {
         "set": (text, text),
         "bind": (integer, integer, pointer, size),
         "set_interrupt_callback": (InterruptCallback, pointer),
@@ -193,8 +195,14 @@ def _load() -> ctypes.CDLL:
         "decode_sparse": (size, size, pointer),
         "send_piece": (pointer,),
         "set_moment_callback": (pointer, pointer),
+        "set_sockets": (integer, integer, pointer),
+        "tunnel_listen": (text, integer),
+        "tunnel_accept": (real, text),
+        "tunnel_connect": (text, integer, real),
+        "tunnel_splice": (integer, integer, real),
+        "tunnel_close": (),
     }
-    for name, arguments in arguments_after_session.items():
+    for name, arguments in arguments_after_handle.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments
     return library
 

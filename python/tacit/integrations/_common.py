@@ -31,7 +31,7 @@ class Wrapper:
 def shard_or_warn(site: Site, loader: Any, framework: Framework) -> bool:
     """Shard a framework's loader if that is possible, and return whether it has changed."""
     if not isinstance(loader, torch.utils.data.DataLoader) and find_data_loader(loader) is None:
-        if site._ranks.rank == 0 and site._launch.count == 1:
+        if site._ranks.rank == 0 and site._launch.world is site._ranks:
             warn(
                 "the dataset is not divided among the sites, because it is not a DataLoader; give "
                 "each site its own data or random seed instead"
@@ -45,7 +45,7 @@ def shard_or_warn(site: Site, loader: Any, framework: Framework) -> bool:
 
 def follows_job(site: Site) -> bool:
     """Return whether the framework must pass over missed steps, and agree on its metrics."""
-    return bool(site._data.sources) and not site._launch.is_divided
+    return bool(site._data.sources) and not site._launch.has_backend
 
 
 def site_saved_with_optimizer(

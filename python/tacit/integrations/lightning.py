@@ -133,7 +133,7 @@ class SiteCallback(Callback):
         skips = self._steps is not None or (
             trainer.accumulate_grad_batches > 1 and not takes_iterator
         )
-        if self._loader is not previous and not self.site._launch.is_divided:
+        if self._loader is not previous and not self.site._launch.has_backend:
             self._restarts.rewind(self._loader)
         framework = Framework(trainer.accumulate_grad_batches, skips, counts_steps=True)
         if self._loader is not previous and shard_or_warn(self.site, self._loader, framework):

@@ -8,7 +8,7 @@ namespace tacit {
 // A rank's position in its training script. The counters restart with each generation of members.
 struct Position {
   std::uint32_t generation = 0;  // 0: the rank has not published a position
-  std::int64_t steps = 0;        // steps that it has begun, or on a site the job's step
+  std::int64_t steps = 0;        // steps that it has begun
   std::int64_t calls = 0;        // collective calls that it has entered
   bool ended = false;            // it has entered end()
 

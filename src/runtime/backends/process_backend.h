@@ -29,8 +29,6 @@ class ProcessBackend : public Backend {
     }
   }
 
-  // Optional: begins open_engine(). Returns whether all members have done so within that time.
-  virtual bool await_members(double /*seconds*/) { return true; }
   // Collective: returns this rank's engine for the current generation.
   virtual Engine& open_engine() = 0;
   // Collective: waits until all ranks have finished, then destroys the engine.
@@ -52,8 +50,6 @@ class ProcessBackend : public Backend {
   // Returns what messages call one of members(), such as "rank 3".
   [[nodiscard]] virtual std::string member_name(int member) const { return "rank " + std::to_string(member); }
 
-  // Returns whether the sites' scripts also wait for each other between steps, in their own collectives.
-  [[nodiscard]] virtual bool scripts_communicate() const { return false; }
   // On a joining site, connects to a member of the job. Throws Error of kind `timeout` if it finds none.
   virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
   // Returns the other ends of such connections that have arrived since the last call.

@@ -15,18 +15,26 @@
 
 #include "backends/replay_backend.h"
 #include "backends/tcp/sites.h"
+#include "backends/tcp/tunnel.h"
 #include "base/error.h"
 #include "base/scope_exit.h"
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
+#include "capi/socket_network.h"
 #include "kernels/send_pass.h"
 #include "kernels/sparse_blocks.h"
 #include "session/host.h"
 #include "session/json.h"
 #include "session/script_calls.h"
+#include "tacit/tunnel.h"
+
+struct tacit_tunnel {
+  std::unique_ptr<tacit::tcp::Tunnel> tls;
+};
 
 struct tacit_session {
+  std::vector<int> sockets;  // of `network`
   std::shared_ptr<tacit::Backend> backend;
   tacit::LoopSettings settings;
   tacit::BoundStorage memory;
@@ -221,6 +229,7 @@ void create_backend(tacit_session& session) {
     if (session.min_ranks > 0) fail("min_ranks is not supported with a process group or tacit_network");
     session.backend = tacit::make_callback_backend(*session.network, session.timeout_s.value_or(1800));
     text = "external";
+    session.settings.has_own_network = true;
     return;
   }
   if (text.empty())
@@ -518,4 +527,49 @@ int tacit_exit_barrier(tacit_session* session, double timeout_s) {
 
 void tacit_close(tacit_session* session) {
   if (session != nullptr && !is_inherited(session)) delete session;
+}
+
+int tacit_set_sockets(tacit_session* session, int rank, int size, const int* sockets) {
+  return before_start(session, __func__, [&] {
+    if (rank < 0 || rank >= size) fail("rank {} is out of range for size {}", rank, size);
+    session->sockets.assign(sockets, sockets + size);
+    session->network = tacit::make_socket_network(rank, session->sockets);
+  });
+}
+
+int tacit_tunnel_open(const char* secret, tacit_tunnel** tunnel) {
+  *tunnel = nullptr;
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    const tacit::tcp::Secret key = tacit::tcp::find_secret([secret](const std::string& name) {
+      const bool is_passed = secret != nullptr && name == "TACIT_SECRET";
+      return is_passed ? std::optional<std::string>(secret) : tacit::process_environment()(name);
+    });
+    if (!key.provided) fail("the machines need a shared secret: {}", tacit::tcp::secret_hint);
+    *tunnel = new tacit_tunnel{tacit::tcp::make_tunnel(key)};
+  });
+}
+
+int tacit_tunnel_listen(tacit_tunnel* tunnel, const char* address, int port) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] { return tunnel->tls->listen(address, port); });
+}
+
+int tacit_tunnel_accept(tacit_tunnel* tunnel, double timeout_s, char* address) {
+  return guarded(TACIT_ERROR_OTHER, [&] {
+    const auto client = tunnel->tls->accept(timeout_s);
+    if (!client) fail<ErrorKind::timeout>("no client has connected");
+    address[client->address.copy(address, TACIT_ADDRESS_SIZE - 1)] = '\0';
+    return client->socket;
+  });
+}
+
+int tacit_tunnel_connect(tacit_tunnel* tunnel, const char* host, int port, double timeout_s) {
+  return guarded(TACIT_ERROR_TIMEOUT, [&] { return tunnel->tls->connect(host, port, timeout_s); });
+}
+
+int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, double bytes_per_s) {
+  return guarded(TACIT_ERROR_OTHER, [&] { tunnel->tls->splice(one, other, bytes_per_s); });
+}
+
+void tacit_tunnel_close(tacit_tunnel* tunnel) {
+  delete tunnel;
 }

@@ -42,9 +42,11 @@ bool Node::has_new_shared_model() const {
   return !context_.method.schedule->averages_parameters && reads_update();
 }
 
-// The exact round of a site on its own is a LookaheadRound that sends nothing.
+// The exact round of a site on its own is a LookaheadRound that sends nothing. So is that of a storage with
+// the state, which then averages the shared models itself.
 bool Node::averages_exactly() const {
-  return context_.rounds.due == SyncAction::exact && !context_.method.connects_sites();
+  return context_.rounds.due == SyncAction::exact && !context_.method.connects_sites() &&
+         !has_external_state();
 }
 
 Average& Node::delayed_average() {

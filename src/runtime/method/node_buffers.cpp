@@ -54,7 +54,10 @@ std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& lay
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
-  if (config.is_external) return;
+  if (config.is_external) {
+    if (method.reads_gradients()) visit("gradient", BufferKind::scratch, buffers.gradient);
+    return;
+  }
   const Recipe& recipe = method.recipe;
   using enum BufferKind;
   const auto visit_each = [&](const char* name, BufferKind kind, std::vector<Buffer>& list, int count) {

@@ -8,7 +8,7 @@ namespace tacit {
 // Under a steady gradient, momentum averages out most of the noise by which the optimizer has divided, so the
 // updates agree more than the gradients do.
 float UpdateScale::factor(double persistence, int nodes) const {
-    constexpr double max_noise_reduction = 19;  // by a momentum of 0.9
+  constexpr double max_noise_reduction = 19;  // by a momentum of 0.9
   const double diversity = 1 + (diversity_ - 1) * std::clamp(persistence, 1.0, max_noise_reduction);
   return static_cast<float>(gain_ * std::sqrt(std::min<double>(diversity, nodes)));
 }

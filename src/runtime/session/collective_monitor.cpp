@@ -60,22 +60,6 @@ void CollectiveMonitor::count_step() {
   publish();
 }
 
-void CollectiveMonitor::set_step(long step) {
-  const std::lock_guard lock(mutex_);
-  throw_if_aborted();
-  position_.steps = step;
-  publish();
-}
-
-long CollectiveMonitor::furthest_step() {
-  const std::lock_guard lock(mutex_);
-  long step = 0;
-  for (const int rank : members_) {
-    if (store_ != nullptr && rank != rank_) step = std::max<long>(step, store_->position_of(rank).steps);
-  }
-  return step;
-}
-
 void CollectiveMonitor::expect_all_ranks(const std::string& call, long step, const Sum& sum,
                                          const Limit& limit) {
   std::unique_lock lock(mutex_);

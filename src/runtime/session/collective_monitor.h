@@ -39,10 +39,6 @@ class CollectiveMonitor {
   void begin_generation();
   // Counts a step of the script. Throws Error after a mismatch.
   void count_step();
-  // On a site, replaces count_step(): publishes the job's step at which the script is needed next.
-  void set_step(long step);
-  // Returns the highest step that another member is known to have published.
-  [[nodiscard]] long furthest_step();
   // Returns once all ranks have entered `call` after the same step. Throws Error if they never will. `step`
   // is used in messages only.
   void expect_all_ranks(const std::string& call, long step, const Sum& sum, const Limit& limit);

@@ -45,11 +45,7 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   run_.events = {};
   ready_gradients_.clear();
   if (run_.method.connects_sites() && !report_) describe_batch(StepReport().batch);
-  if (!run_.is_connected()) {
-    const long step = run_.progress.step();
-    run_until_script();
-    if (run_.has_ended() || run_.progress.step() > step) return false;
-  }
+  if (run_.has_ended()) return false;
   if (run_.progress.begin_step(batch)) {
     run_.attempt([this] { submit_batch(); });
     run_until_script();
@@ -184,8 +180,6 @@ void ExternalLoop::call_between_steps(const char* operation, const std::function
   };
   while (run_.is_connected() && !run_.attempt(action)) run_until_script();
   if (error) std::rethrow_exception(error);
-  if (!run_.is_connected() && !run_.has_ended())
-    fail<ErrorKind::call_order>("cannot {} until the sites have reconnected", operation);
 }
 
 void ExternalLoop::expect_no_gradients() const {
@@ -201,7 +195,6 @@ void ExternalLoop::run_until_script() {
 }
 
 void ExternalLoop::run_synchronizer() {
-  if (postpone_generation()) return;
   std::optional<DivergenceCheck>& divergence = run_.connect().divergence;
   for (;;) {
     synchronizer().begin_phase();
@@ -235,18 +228,6 @@ void ExternalLoop::run_synchronizer() {
   }
 }
 
-// After a failure, another site's script may have completed this step, and wait for this one in a collective
-// of its own. This site then takes the step alone, and both reconnect in the next.
-bool ExternalLoop::postpone_generation() {
-  const bool trains = report_ && report_->state == SiteState::training;
-  if (run_.is_connected() || !trains || !run_.backend.scripts_communicate()) return false;
-  const std::optional<long> step = run_.await_scripts();
-  if (!step) return false;
-  run_.progress.set_step(*step);
-  stage_ = Stage::between_steps;
-  return true;
-}
-
 // Returns false if the script has yet to describe its batch.
 bool ExternalLoop::submit_report() {
   run_.backend.set_has_model(true);
@@ -269,7 +250,6 @@ void ExternalLoop::prepare_batch() {
   run_.progress.set_step(step);
   if (run_.method.connects_sites()) {
     run_.progress.set_script_step(step);  // a site's script follows the step of its record
-    run_.collectives.set_step(step);
     record_ = synchronizer().record().view_of(run_.backend.first_rank());
     record_.coordinator = run_.backend.coordinator_rank();
   } else {
@@ -292,7 +272,7 @@ void ExternalLoop::prepare_batch() {
 // The gradient stays in the script's tensors until the Node fetches it.
 void ExternalLoop::submit_batch() {
   run_.keep_average();
-  if (!run_.method.connects_sites()) run_.collectives.count_step();
+  run_.collectives.count_step();
   const LoopBatch& batch = run_.progress.batch();
   const bool has_loss = !std::isnan(batch.loss);
   const double loss = has_loss ? batch.loss : 0;

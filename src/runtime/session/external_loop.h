@@ -68,7 +68,6 @@ class ExternalLoop {
   void expect_site_between_steps() const;
   void run_until_script();
   void run_synchronizer();
-  [[nodiscard]] bool postpone_generation();
   [[nodiscard]] bool submit_report();
   void prepare_batch();
   void submit_batch();

@@ -6,8 +6,14 @@
 
 namespace tacit {
 
+bool GuardedStorage::runs_passes() const {
+  const bool is_supported = context_.method.connects_sites() || context_.settings.has_own_network;
+  return is_supported && context_.method.looks_ahead && storage_.runs_passes();
+}
+
 void GuardedStorage::create_shared_state() {
   if (runs_passes()) {
+    if (!context_.method.connects_sites()) load_shared_model();  // it is that of rank 0
     shared_ = std::make_unique<LookaheadState>(*this, context_.settings.layout.size(),
                                                context_.settings.model_step);
   } else if (context_.method.has_replayable_rounds() && !context_.method.looks_ahead) {
@@ -23,6 +29,11 @@ void GuardedStorage::begin_generation(Engine& engine, const std::vector<std::str
 }
 
 void GuardedStorage::prepare_step(Replica& replica) {
+  if (needs_average_) {
+    replica.reconcile(1);
+    load_shared_model();
+  }
+  needs_average_ = false;
   if (needs_repair_) repair(replica);
   needs_repair_ = false;
   has_fetched_gradient_ = false;
@@ -35,8 +46,18 @@ void GuardedStorage::return_gradient(Buffer gradient) {
 
 void GuardedStorage::run_pass(tacit_pass& pass) {
   storage_.run_pass(pass);
-  shared_->log.record(pass);
-  context_.transfers.after_pass();
+  if (context_.method.connects_sites()) {
+    shared_->log.record(pass);
+    context_.transfers.after_pass();
+  } else if (pass.kind == TACIT_PASS_COMMIT) {  // synchronous training has ended
+    needs_average_ = true;
+  }
+}
+
+void GuardedStorage::load_shared_model() {
+  tacit_pass pass{};
+  pass.kind = TACIT_PASS_RESET;
+  storage_.run_pass(pass);
 }
 
 std::uint64_t GuardedStorage::checksum_of(const Node& node, Chunk range) {

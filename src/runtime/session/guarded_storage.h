@@ -57,9 +57,7 @@ class GuardedStorage final : public ModelStorage {
   void put(TensorList tensors, std::size_t first, Buffer from) override;
   Buffer view(std::size_t first, std::size_t count) override;
   bool is_direct() const override { return storage_.is_direct(); }
-  bool runs_passes() const override {
-    return context_.method.connects_sites() && context_.method.looks_ahead && storage_.runs_passes();
-  }
+  bool runs_passes() const override;
   void run_pass(tacit_pass& pass) override;
   SharedState* shared_state() override { return shared_.get(); }
   std::optional<double> joining_bytes_per_s() const override {
@@ -79,6 +77,7 @@ class GuardedStorage final : public ModelStorage {
 
  private:
   void repair(Replica& replica);
+  void load_shared_model();
 
   ModelStorage& storage_;
   const Context context_;
@@ -88,6 +87,7 @@ class GuardedStorage final : public ModelStorage {
   double final_weight_ = 0;
   bool has_fetched_gradient_ = false;
   bool needs_repair_ = false;
+  bool needs_average_ = false;  // of the shared models
   bool state_was_reset_ = false;
   bool warned_of_no_updates_ = false;
 };

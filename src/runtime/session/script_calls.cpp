@@ -129,6 +129,7 @@ void average(ExternalLoop& loop) {
   ScriptRun& run = loop.run();
   loop.expect_no_gradients();
   if (run.has_ended() && !run.has_failed()) return;
+  if (run.guarded.runs_passes()) fail<ErrorKind::call_order>("the storage holds the shared model itself");
   loop.call_between_steps("average the model", [&] {
     ScriptRun::Generation& current = run.generation();
     // With a shared model, only running statistics differ between ranks.

@@ -170,15 +170,6 @@ void ScriptRun::abandon_generation() {
   }
 }
 
-std::optional<long> ScriptRun::await_scripts() {
-  constexpr double poll_s = 0.1;
-  state_ = State::open;
-  while (!backend.await_members(poll_s)) {
-    if (const long step = collectives.furthest_step(); step > progress.step()) return step;
-  }
-  return std::nullopt;
-}
-
 ScriptRun::Generation& ScriptRun::connect() {
   if (is_connected()) return *generation_;
   state_ = State::open;

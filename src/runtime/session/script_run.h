@@ -51,9 +51,6 @@ class ScriptRun {
   bool attempt(const std::function<void()>& action);
 
   // Call the following four functions within attempt().
-  // Waits until all members are ready to connect. If another script has completed further steps and may be
-  // waiting for this one, returns its step instead.
-  [[nodiscard]] std::optional<long> await_scripts();
   // Collective: creates the generation, unless it exists.
   Generation& connect();
   // Collective, once the synchronizer needs nothing: gives all ranks the final model.

@@ -169,9 +169,8 @@ void Synchronizer::check_speedup() {
   slow_since_s_ = INFINITY;
   if (ddp < alone) {
     return warn(
-        "synchronous training would probably reach the same loss sooner on this link. Run all hosts under "
-        "one "
-        "launcher with TACIT_SITE_PER=launch, and DDP with bf16 gradients");
+        "synchronous training would probably reach the same loss sooner on this link. Run a DDP script with "
+        "`tacit launch`, which then averages gradients");
   }
   warn(fmt::format(
       "one machine would probably reach the same loss sooner. With a round every {} steps, this job needs "

@@ -25,6 +25,7 @@ void add_doctor_command(CLI::App& program);
 void add_reproduce_command(CLI::App& program);
 void add_bench_command(CLI::App& program);
 void add_launch_command(CLI::App& program);
+void add_trial_command(CLI::App& program);
 void add_evaluate_command(CLI::App& program);
 void add_export_command(CLI::App& program);
 void add_report_command(CLI::App& program);
@@ -36,6 +37,9 @@ void add_simulate_command(CLI::App& program);
 // Throws Error for an unknown flag, suggesting the closest known one.
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,
                                       const std::string& flag);
+
+// Replaces this process with Python if the command is `launch` or `trial` with a Python script.
+void delegate_to_python(const CLI::App& program, int argc, char** argv);
 
 // Rewrites `argv` so that `tacit launch` accepts the conventions of other launchers: -np, and -- before the
 // command. Returns the new argument count.

@@ -50,9 +50,7 @@ class Replica:
         _check_sharding(model)
         _shards.reshard(model)
         self.module, self.optimizers = model, optimizers
-        self.parameters: Tensors = {
-            plain_name(name): p for name, p in model.named_parameters() if p.requires_grad
-        }
+        self.parameters = self._find_parameters()
         self.masters = [
             self._add_optimizer(optimizer, model, master_weights) for optimizer in optimizers
         ]
@@ -342,6 +340,11 @@ class Replica:
         for masters in self.masters:
             masters.reset_optimizer()
 
+    def _find_parameters(self) -> Tensors:
+        return {
+            plain_name(name): p for name, p in self.module.named_parameters() if p.requires_grad
+        }
+
     def _find_embeddings(self) -> list[str]:
         weights = {
             id(dict(layer.named_parameters()).get("weight"))
@@ -376,8 +379,45 @@ class Replica:
         return masters
 
 
+class PartialReplica(Replica):
+    """Some parameters of a script's models, given by their identities, and one optimizer."""
+
+    def __init__(
+        self, models: Sequence[torch.nn.Module], optimizer: torch.optim.Optimizer, ids: set[int]
+    ) -> None:
+        self._ids = ids
+        super().__init__(torch.nn.ModuleList(models), [optimizer])
+
+    def follow(self, optimizer: torch.optim.Optimizer) -> None:
+        """Replace the optimizer if another one has taken a step."""
+        if optimizer is not self.optimizers[0]:
+            self.optimizers = [optimizer]
+            self.masters = [self._add_optimizer(optimizer, self.module, None)]
+
+    def statistics(self) -> dict[Role, Tensors]:
+        return {}
+
+    def check_parameters(self) -> None:
+        """Do nothing, because the models have other parameters too."""
+
+    def _find_parameters(self) -> Tensors:
+        return {name: p for name, p in super()._find_parameters().items() if id(p) in self._ids}
+
+    def _add_optimizer(
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: torch.nn.Module,
+        explicit: Mapping[torch.Tensor, torch.Tensor] | None,
+    ) -> MasterWeights:
+        own = set(map(id, optimized_parameters(optimizer)))
+        trained = {name: p for name, p in self.parameters.items() if id(p) in own}
+        return MasterWeights(optimizer, trained, explicit)
+
+
 def largest_lr(optimizer: torch.optim.Optimizer) -> float:
-    return max(float(group["lr"]) for group in optimizer.param_groups)
+    """Return 1 for an optimizer that chooses its own, such as Adafactor."""
+    rates = (group.get("lr") for group in optimizer.param_groups)
+    return max(1.0 if lr is None else float(lr) for lr in rates)
 
 
 def plain_name(name: str) -> str:

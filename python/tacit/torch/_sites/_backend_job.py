@@ -21,7 +21,8 @@ from ._snapshot import Snapshot
 class BackendJob(Job):
     """Has one session for the whole run, whose state it can save and load."""
 
-    def __init__(self, script: Script, model: BoundModel) -> None:
+    def __init__(self, script: Script, model: BoundModel, world_size: int) -> None:
+        self._world_size = world_size  # of torch.distributed
         options = script.options
         saved = script.state
         self._script = script
@@ -44,7 +45,7 @@ class BackendJob(Job):
                 "the progress of the checkpoint": self._first_samples,
             }
         )
-        if options.backend == "torch" and script.launch.count > 1:
+        if options.backend == "torch" and world_size > 1:
             _group.connect(self.session)
         model.attach(self.session)
         self._steps = 0
@@ -58,12 +59,12 @@ class BackendJob(Job):
     def join(self) -> None:
         session = self.session
         saved = self._script.state
-        launched = max(session.size, self._script.launch.count)
+        launched = max(session.size, self._world_size)
         session.start()
-        if session.generation == 1 and self._script.launch.count not in (1, session.size):
+        if session.generation == 1 and self._world_size not in (1, session.size):
             raise ConfigError(
                 f"the backend has {session.size} ranks, but torch.distributed has "
-                f"{self._script.launch.count}; use backend='torch', or set RANK and WORLD_SIZE"
+                f"{self._world_size}; use backend='torch', or set RANK and WORLD_SIZE"
             )
         self._steps = session.stats()["steps"]
         self._batch_size = self._script.batch_size * max(launched, session.size)

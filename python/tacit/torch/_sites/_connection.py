@@ -33,9 +33,7 @@ class _Spec:
     timeout_s: float
     may_start: bool
     experiment: str
-    interface: str = ""
     rank: int = -1
-    scripts_communicate: bool = False
 
 
 class Connection:
@@ -49,13 +47,12 @@ class Connection:
 
     def __init__(self, script: Script, model: SiteModel, monitor: Monitor) -> None:
         options = script.options
-        launch = script.launch
         self._script = script
         self._model = model
         self._monitor = monitor
         self.resumes = _belongs_to_job(script)
         own_name: str = options.job_name or script.state.get("job_name", "")
-        self.job_name: str = max(launch.world.gather((script.state["samples"], own_name)))[1]
+        self.job_name: str = max(script.ranks.gather((script.state["samples"], own_name)))[1]
         self._spec = _Spec(
             name=options.name,
             job_name=self.job_name,
@@ -68,22 +65,13 @@ class Connection:
             may_start=self.resumes,
             experiment=f"{zlib.crc32(repr(sys.argv).encode())}.{next(_ordinals)}",
         )
-        if launch.is_divided:
-            # The scripts also wait for each other in their own collectives, so none can be dropped.
-            self._spec = dataclasses.replace(
-                self._spec,
-                scripts_communicate=True,
-                heartbeat_timeout_s=options.timeout_s,
-                **launch.connect(self._spec.port),
-            )
         self._required = {
             "the checksum of the frozen parameters": script.replica.frozen_checksum(),
-            "the sites per launch": launch.count,
         }
         self.session = script.make_session()
         self.is_closed = False
         self.decisions = DecisionLog()
-        if launch.ranks.rank == 0:
+        if script.ranks.rank == 0:
             self.decisions = open_decision_log(options, lambda: self.session.close())
 
     def connect(self, step: int, patience_s: float = _NEVER_S) -> None:
@@ -172,6 +160,6 @@ def _belongs_to_job(script: Script) -> bool:
         )
     else:
         return True
-    if script.launch.ranks.rank == 0:
+    if script.ranks.rank == 0:
         warn(f"the checkpoint {problem}")
     return False

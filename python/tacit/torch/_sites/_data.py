@@ -16,11 +16,11 @@ from ..._errors import ConfigError, inform, warn
 from . import _loaders
 from ._batches import Batch, Portion, Selection, Turn
 from ._bookmark import Bookmark
-from ._driver import Driver
 from ._job import Script
 from ._loaders import Distribution, Source
 from ._passes import Passes, Position
 from ._random import RandomStreams
+from ._site_driver import SiteDriver
 from ._status import Epoch
 
 _MAX_PREFETCHED_STEPS = 16
@@ -51,7 +51,7 @@ class Data:
         sources: The passes over each source. The first one defines the epochs.
     """
 
-    def __init__(self, script: Script, driver: Driver, start: Bookmark) -> None:
+    def __init__(self, script: Script, driver: SiteDriver, start: Bookmark) -> None:
         self._script = script
         self._driver = driver
         self._start = start
@@ -131,10 +131,10 @@ class Data:
     def shard_loader(self, loader: Any, framework: Framework) -> bool:
         """Change a loader in place until `remove`. Return False if it needs no change."""
         script = self._script
-        launch = script.launch
+        launch = self._driver.launch
         if launch.is_distributed and not self._has_stepped:
             self._check_ranks_differ(loader)
-        if launch.is_divided and (launch.is_distributed or _loaders.is_distributed(loader)):
+        if launch.has_backend and (launch.is_distributed or _loaders.is_distributed(loader)):
             return False  # the script divides its data among the ranks
         if _loaders.is_attached(loader):
             return False
@@ -159,7 +159,7 @@ class Data:
             return
         if self.omissions:
             raise ConfigError(", and ".join(self.omissions.values()))
-        if self.selection and not any(self._script.launch.ranks.gather(self.selection.is_used)):
+        if self.selection and not any(self._script.ranks.gather(self.selection.is_used)):
             raise ConfigError(
                 "the first batch did not come from the sharded loader; call site.shard(loader) "
                 "before iter(loader), or pass a function that returns the next batch"
@@ -193,7 +193,7 @@ class Data:
             undo.close()
 
     def _check_ranks_differ(self, loader: Any) -> None:
-        world = self._script.launch.world
+        world = self._driver.launch.world
         indices = _loaders.identify_indices(loader)
         if world.size > 1 and world.agree(indices) and indices and world.rank == 0:
             warn(
@@ -220,8 +220,8 @@ class Data:
             self.omissions.pop("batches", None)
             yield from _loaders.select_from_iterator(batches, source)
 
-        launch = self._script.launch
-        if launch.is_divided and launch.is_distributed:
+        launch = self._driver.launch
+        if launch.has_backend and launch.is_distributed:
             return batches
         is_resumed = self._step > 0
         size = self._script.batch_size // self._accumulation_steps
@@ -270,7 +270,7 @@ class Data:
 
         if self.selection:
             distribution = Distribution.PARTS
-        elif self._script.launch.is_divided:
+        elif self._driver.launch.has_backend:
             distribution = Distribution.TURNS
         else:
             distribution = Distribution.WHOLE
@@ -286,16 +286,16 @@ class Data:
 
     def _share_order(self) -> RandomStreams:
         """Return random streams with the order of the site that has started the job."""
-        launch = self._script.launch
+        launch = self._driver.launch
         turn = self._driver.turn
         device = next(iter(self._script.replica.parameters.values())).device
-        name = str(turn.rank) if launch.is_divided else self._driver.progress.name
-        processes = turn.ranks if launch.is_divided else launch.world.size
+        name = str(turn.rank) if launch.has_backend else self._driver.progress.name
+        processes = turn.ranks if launch.has_backend else launch.world.size
         streams = RandomStreams(
             device, name, self.epoch, self._start.order, is_alone=processes == 1
         )
         own = streams.initial
-        if launch.count > 1:
+        if launch.world is not launch.ranks:
             first = launch.world.broadcast(own)
             order = first if launch.world.rank > 0 else None
         else:
@@ -328,7 +328,7 @@ class Data:
         )
 
     def _may_divide(self) -> bool:
-        return not (self._script.launch.is_divided or self._script.options.batch == "grow")
+        return not (self._driver.launch.has_backend or self._script.options.batch == "grow")
 
     def _divide(self, batch: Batch) -> None:
         if batch.parts == 1:
@@ -338,7 +338,7 @@ class Data:
             self._why_not = ""
             self._parts = batch.parts
             self._announce_length()
-        if not self._script.launch.is_divided:
+        if not self._driver.launch.has_backend:
             self._driver.describe_batch(batch if self.selection else Batch())
 
     def _announce_length(self) -> None:
@@ -347,11 +347,11 @@ class Data:
         length = f"batch of {size} samples"
         if steps:
             length = f"{steps:,} steps of {size} samples, {steps * size:,} in total"
-        if self._script.launch.ranks.rank == 0 and not self._driver.is_finished:
+        if self._script.ranks.rank == 0 and not self._driver.is_finished:
             inform(f"the job keeps the script's {length}")
 
     def _announce_part(self, previous: Portion, portion: Portion) -> None:
-        if self._script.launch.ranks.rank > 0 or portion.fraction == previous.fraction:
+        if self._script.ranks.rank > 0 or portion.fraction == previous.fraction:
             return
         size = self._driver.batch_size
         part = round(portion.fraction * size)
@@ -373,7 +373,7 @@ class Data:
     def _follow_job(self) -> None:
         """Take this site's current part, and count the steps that the job has taken without it."""
         progress = self._driver.progress
-        if not (self._framework.counts_steps or self._script.launch.is_divided):
+        if not (self._framework.counts_steps or self._driver.launch.has_backend):
             self._missed_steps += max(0, progress.step - self._step)
         self._step = progress.step
         for passes in self.sources:
@@ -393,7 +393,7 @@ class Data:
     def _check_reuse(self) -> None:
         current = self.sources[0].trained if self.selection else None
         is_reused = current is not None and current.later_steps == _MAX_PREFETCHED_STEPS
-        if is_reused and self._script.launch.ranks.rank == 0:
+        if is_reused and self._script.ranks.rank == 0:
             warn(
                 "the script trains on stored batches, as with itertools.cycle(loader), so this "
                 "site's part cannot follow sites that join or leave; iterate over the loader anew, "
@@ -401,9 +401,9 @@ class Data:
             )
 
     def _explain_grown_batch(self) -> None:
-        launch = self._script.launch
+        launch = self._driver.launch
         sites = len(self._driver.progress.sites)
-        if not self._why_not or sites == 1 or launch.is_divided or launch.ranks.rank > 0:
+        if not self._why_not or sites == 1 or launch.has_backend or launch.ranks.rank > 0:
             return
         effect = (
             f"each of the {sites} sites takes whole batches, {self._driver.batch_size} samples "

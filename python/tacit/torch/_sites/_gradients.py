@@ -19,7 +19,7 @@ class GradientCheck:
 
     def __init__(self, script: Script, are_sent: bool) -> None:
         self._replica = script.replica
-        self._ranks = script.launch.ranks
+        self._ranks = script.ranks
         self._rejects_spikes = are_sent and script.options.guard
         self._steps = 0
         self._norms = 0

@@ -9,9 +9,9 @@ import torch
 
 from ..._methods import MethodLike
 from ..._session import Session
+from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from ._batches import Batch, Portion, Turn
-from ._launch import Launch
 from ._options import Options
 from ._random import Order
 from ._status import Reference
@@ -25,7 +25,7 @@ class Script:
     """The arguments of a site."""
 
     replica: Replica
-    launch: Launch
+    ranks: Ranks
     method: MethodLike
     batch_size: int  # of one rank
     steps: int | None
@@ -36,7 +36,7 @@ class Script:
         return Session(
             self.method,
             steps=self.steps,
-            batch_size=self.batch_size * self.launch.ranks.size,
+            batch_size=self.batch_size * self.ranks.size,
             guard=self.options.guard,
             steps_per_epoch=self.options.steps_per_epoch,
             adaptive_optimizer=self.replica.is_adaptive,
@@ -66,7 +66,7 @@ class Progress(NamedTuple):
         return self.samples // self.batch_size
 
 
-class Job(abc.ABC):
+class StepJob(abc.ABC):
     """Connects a site's session to the others, and counts the script's steps.
 
     Every rank of the site creates one, but only rank 0 calls its methods.
@@ -85,9 +85,6 @@ class Job(abc.ABC):
     def progress(self) -> Progress:
         """Return the state after the last call. Does not communicate."""
 
-    def describe_batch(self, batch: Batch) -> None:
-        """Wait for this site's first part of the batch, if the job divides it."""
-
     def begin_step(self, step_s: float) -> None:
         """Note that the script has computed a step in that time."""
 
@@ -98,6 +95,17 @@ class Job(abc.ABC):
     @abc.abstractmethod
     def end_step(self) -> None:
         """Count the script's step, and move to the job's."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Leave the job, unless it has finished."""
+
+
+class Job(StepJob):
+    """Also serves the methods of a `Site`."""
+
+    def describe_batch(self, batch: Batch) -> None:
+        """Wait for this site's first part of the batch, if the job divides it."""
 
     @abc.abstractmethod
     def fetch_order(self, own: Order) -> Order | None:
@@ -118,7 +126,3 @@ class Job(abc.ABC):
     @abc.abstractmethod
     def finish(self, ends_job: bool) -> None:
         """Contribute the last steps, and receive the final model."""
-
-    @abc.abstractmethod
-    def close(self) -> None:
-        """Leave the job, unless it has finished."""

@@ -42,7 +42,7 @@ class Model(abc.ABC):
 
     def __init__(self, script: Script) -> None:
         self._replica = script.replica
-        self._ranks = script.launch.ranks
+        self._ranks = script.ranks
         self._final = Snapshot([], None)
         self.device = _shards.local(next(iter(self._replica.weights().values()))).device
 
@@ -205,7 +205,7 @@ class SiteModel(Model):
             raise ConfigError(
                 "the ranks of this site have different weights after a step. tacit only connects "
                 "sites; wrap the model in DistributedDataParallel, shard it with fully_shard, or "
-                "set TACIT_SITE_PER=process"
+                "set TACIT_BACKEND=torch to make each process a site"
             )
 
     @torch.no_grad()

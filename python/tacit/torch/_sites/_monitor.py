@@ -50,7 +50,7 @@ class Monitor:
         self._reports = reports
         self._leaving_deadline_s = leaving_deadline_s
         self.status = Status()
-        self.min_sites = max(script.options.min_sites, script.launch.count)
+        self.min_sites = script.options.min_sites
         self.join_error = ""
         self._refreshed_s = 0.0
         self._received_bytes = 0
@@ -103,9 +103,7 @@ class Monitor:
         if self.is_preempted and (obstacle or time.monotonic() > self._leaving_deadline_s()):
             inform("this site has received SIGTERM, and leaves the job; its last steps may be lost")
             raise SystemExit(EXIT_CODE)
-        if self._script.launch.is_divided:
-            self._check_launch()
-        elif self._reports.own.state == State.FINISHED and not self.status.has_quorum:
+        if self._reports.own.state == State.FINISHED and not self.status.has_quorum:
             if time.monotonic() > self._unobstructed_s + FINAL_REJOIN_S:
                 raise CutOff(PeerLostError(obstacle))
         self._explain(obstacle)
@@ -127,16 +125,6 @@ class Monitor:
     def _exchange(self, session: Session) -> Status:
         return Status.from_json(session._exchange_status(self._reports.compose(self.status)))
 
-    def _check_launch(self) -> None:
-        for site in self.status.sites:
-            if site.has_left and not site.is_member:
-                raise Abort(
-                    PeerLostError(
-                        f"site {site.name} has left the job, and the other sites of its launch "
-                        "cannot continue without it; see its output for the reason"
-                    )
-                )
-
     def _find_obstacle(self) -> str:
         """Return why no site can train, or an empty string."""
         if self.join_error:
@@ -150,8 +138,7 @@ class Monitor:
         sites = 1 + len(self.status.others)
         has_stopped = self._reports.own.state in (State.LEAVING, State.FINISHED)
         if sites < self.min_sites and not has_stopped:
-            source = "its launch has" if self._script.launch.is_divided else "min_sites requires"
-            return f"the job has {sites} of the {self.min_sites} sites that {source}"
+            return f"the job has {sites} of the {self.min_sites} sites that min_sites requires"
         return ""
 
     def _explain(self, obstacle: str) -> None:

@@ -16,7 +16,6 @@ _VARIABLES = {
     "job_name": "TACIT_JOB_NAME",
     "port": "TACIT_PORT",
     "advertise": "TACIT_ADVERTISE",
-    "per": "TACIT_SITE_PER",
     "backend": "TACIT_BACKEND",
     "batch": "TACIT_BATCH",
     "decision_log": "TACIT_DECISION_LOG",
@@ -44,9 +43,6 @@ class Options:
         port: The port on which rank 0 listens. Default: TACIT_PORT, or 29600.
         advertise: The "HOST[:PORT]" at which other sites reach that port. Default: TACIT_ADVERTISE,
             or the address from which this site connects.
-        per: What forms a site: each "host", each "process", or the whole "launch". Default:
-            TACIT_SITE_PER, or else the launch if it has `name` or `join`, or else each host, or
-            each mesh of a sharded model.
         backend: Makes each process of the launch a site, with reproducible results:
             "torch" for torch.distributed, "mpi", or a spec such as "tcp" or "tcp(min_ranks=2)".
             Default: TACIT_BACKEND.
@@ -87,7 +83,6 @@ class Options:
     job_name: str = ""
     port: int | str = 0
     advertise: str = ""
-    per: Literal["", "host", "process", "launch"] = ""
     backend: str = ""
     batch: Literal["divide", "keep-micro-batch", "grow"] = "divide"
     part_multiple: int | None = None
@@ -111,10 +106,6 @@ class Options:
             raise ConfigError(f"part_multiple must be positive, got {self.part_multiple}")
         if self.port and not str(self.port).isdigit():
             raise ConfigError(f"the port must be a number, got {self.port!r}")
-        if self.per not in ("", "host", "process", "launch"):
-            raise ConfigError(
-                f"`per` or TACIT_SITE_PER must be one of host, process, launch, got {self.per!r}"
-            )
         if self.batch not in ("divide", "keep-micro-batch", "grow"):
             raise ConfigError(
                 "`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got "
@@ -147,9 +138,9 @@ def check_backend_options(options: Options) -> None:
     """Raise ConfigError for an option that a backend would ignore."""
     backend = f"the backend {options.backend}" if options.backend else "this launch's backend"
     unused = ["join", "name", "job_name", "advertise"]
-    if options.per != "process":
-        unused.append("per")
     reject_options(options, unused, f"{backend} makes each process of one launch a site")
+    if options.batch == "grow":
+        reject_options(options, ["batch"], "the sites of one launch keep the script's steps")
     if options.state_location == "device":
         reject_options(options, ["state_location"], f"{backend} keeps its state on the host")
     reject_options(

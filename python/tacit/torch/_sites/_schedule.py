@@ -4,11 +4,11 @@ import math
 from typing import Any
 
 from ._data import Data
-from ._driver import Driver
 from ._job import Script
 from ._launch import once_per_step
 from ._rates import LearningRates, set_largest_lr
 from ._schedulers import Schedulers
+from ._site_driver import SiteDriver
 from ._status import Schedule
 
 
@@ -18,13 +18,15 @@ class ScheduleKeeper:
     All ranks of the site call each method together.
     """
 
-    def __init__(self, script: Script, driver: Driver, data: Data, schedulers: Schedulers) -> None:
+    def __init__(
+        self, script: Script, driver: SiteDriver, data: Data, schedulers: Schedulers
+    ) -> None:
         self._script = script
         self._driver = driver
         self._data = data
         self._schedulers = schedulers
         self._optimizers = script.replica.optimizers
-        self._rates = LearningRates(self._optimizers, warns=script.launch.ranks.rank == 0)
+        self._rates = LearningRates(self._optimizers, warns=script.ranks.rank == 0)
         self._since_step = self._step
         self._skipped_steps = 0
         self._hooks = [

@@ -29,12 +29,12 @@ from .._replica._replica import Replica
 from .._replica._shards import uncopied
 from ._bookmark import Bookmark, find_bookmark, save_with_optimizer, with_batch_size
 from ._data import Data
-from ._driver import Driver
 from ._job import Script
-from ._launch import CollectiveCounter, EmptySteps, Launch, once_per_step
+from ._launch import EmptySteps, Launch, once_per_step
 from ._options import parse_options
 from ._schedule import ScheduleKeeper
 from ._schedulers import AgreedPlateau, Schedulers
+from ._site_driver import SiteDriver
 
 _Value = TypeVar("_Value")
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
@@ -59,8 +59,8 @@ class Site:
     Create the site after loading any checkpoint. The constructor returns once the site has the
     job's model.
 
-    Under one launcher across hosts, each host is a site. DistributedDataParallel then communicates
-    only within it, and the script keeps its own steps and sampler.
+    A script that supports DDP needs no site if its machines are equal and stay for the whole run;
+    start it with `tacit launch`.
 
     Args:
         model: The model, on its final device and with any adapters added. Its trainable parameters
@@ -119,7 +119,7 @@ class Site:
         _remove(Site._leftovers)
         self._options = parse_options(options)
         self._replica = Replica(model, plain_optimizers(optimizers), self._options.master_weights)
-        self._launch = Launch(self._replica.module, self._options)
+        self._launch = Launch(self._options)
         self._ranks = self._launch.ranks
         self._steps = steps
         self._needs_loss = MethodFlag.LOSS in method_flags(method)
@@ -149,14 +149,14 @@ class Site:
             state = with_batch_size(state, size)
         script = Script(
             self._replica,
-            self._launch,
+            self._ranks,
             method,
             batch_size,
             steps,
             state or {"samples": 0},
             self._options,
         )
-        self._driver = Driver(script)
+        self._driver = SiteDriver(script, self._launch)
         self._check_optimizers()
         atexit.register(self._at_exit)
         with self._communicating():
@@ -304,7 +304,12 @@ class Site:
         """
         if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
             raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
-        if self.finished and not self._launch.is_divided and len(self.sites) > 1 and self.rank == 0:
+        if (
+            self.finished
+            and not self._launch.has_backend
+            and len(self.sites) > 1
+            and self.rank == 0
+        ):
             inform(f"all sites have the final model, so agree() now returns this site's {name}")
         elif self.catching_up and self.rank == 0:
             warn(
@@ -483,18 +488,12 @@ class Site:
         replica = self._replica
         reads_gradients = self._driver.reads_gradients or self._options.max_norm > 0
         self._hooks.append(EmptySteps(replica.optimizers, reads_gradients))
-        if not self._launch.is_divided:
+        if not self._launch.has_backend:
             self._hooks.append(save_with_optimizer(replica.optimizers[0], self._bookmark))
-        if self._launch.count > 1:
+        if self._launch.world is not self._ranks:
             self._hooks.append(
                 DdpLimit(model, replica.parameters.values(), self._ranks.device_group)
             )
-            if self.rank == 0 and not self._launch.has_backend:
-                self._hooks.append(
-                    replica.optimizers[-1].register_step_post_hook(
-                        once_per_step(CollectiveCounter())
-                    )
-                )
             if self.rank == 0 and any(
                 isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()
             ):
@@ -550,7 +549,7 @@ class Site:
 
     def _agree(self, value: _Value, name: str) -> _Value:
         with self._communicating():
-            if self._launch.is_divided:
+            if self._launch.has_backend:
                 return cast(_Value, self._launch.world.broadcast(value))
             return cast(_Value, self._driver.agree(name, value))
 

@@ -16,7 +16,6 @@ from ._connection import Connection
 from ._job import Job, Progress, Result, Script
 from ._model import SiteModel
 from ._monitor import FINAL_REJOIN_S, Abort, CutOff, Monitor
-from ._options import reject_options
 from ._preemption import EXIT_CODE
 from ._random import Order
 from ._reports import Reports
@@ -43,7 +42,7 @@ class SiteJob(Job):
         leaving_deadline_s: Callable[[], float],
     ) -> None:
         _check_options(script)
-        world = script.launch.world
+        ranks = script.ranks
         self._script = script
         self._model = model
         self._reports = reports
@@ -52,14 +51,14 @@ class SiteJob(Job):
         self._reproduce = self._connection.decisions.reproduce
         self._statistics = Statistics(reports.own)
         self._lock = threading.Lock()  # held while the session is in use; see `close`
-        self._batch_size = script.batch_size * world.size
+        self._batch_size = script.batch_size * ranks.size
         self._batch: Batch | None = None
         self._record = _native.Record(ended_by=-1)
         self._generation = 0  # of the record
         self._names: tuple[str, ...] = ()  # by the session's rank
 
         state = script.state if self._connection.resumes else {"samples": 0}
-        samples: int = max(world.gather(state.get("script_samples", state["samples"])))
+        samples: int = max(ranks.gather(state.get("script_samples", state["samples"])))
         model.step = state["samples"] // self._batch_size
         self._step = samples // self._batch_size
         self._entry_step = 0  # at which the site has last received the job's model
@@ -67,7 +66,7 @@ class SiteJob(Job):
         self._step_s = 0.0
         reports.own.planned_steps = script.steps or 0
         reports.own.buffers = script.replica.buffer_checksum()
-        if all(world.gather(state.get("is_final"))) and self._step >= (script.steps or math.inf):
+        if all(ranks.gather(state.get("is_final"))) and self._step >= (script.steps or math.inf):
             reports.own.state = State.FINISHED
 
     @property
@@ -116,7 +115,7 @@ class SiteJob(Job):
     def begin_step(self, step_s: float) -> None:
         self._reports.own.state = State.TRAINING
         self._reports.own.step = self._step + 1
-        own_samples = self._script.batch_size * self._script.launch.ranks.size
+        own_samples = self._script.batch_size * self._script.ranks.size
         self._statistics.count_step(step_s, own_samples, self._portion(), len(self._names))
         if self._batch is None:
             self._batch = Batch()
@@ -172,7 +171,7 @@ class SiteJob(Job):
                 "without it. If it has resumed from a checkpoint, save site.state_dict() with that "
                 "and pass it as `state`, so that it skips no epoch twice"
             )
-        if self._script.launch.world.rank == 0 and self._reports.own.steps and len(self._names) > 1:
+        if self._script.ranks.rank == 0 and self._reports.own.steps and len(self._names) > 1:
             for line in summarize(stats):
                 inform(line)
 
@@ -218,9 +217,7 @@ class SiteJob(Job):
         self._connection.connect(self._step)
         self._read_record()
         self._model.keep_shared(self._record.model_step)
-        # The scripts of one launch must count the same steps, or their collectives mismatch.
-        if not (self._script.launch.is_divided and self._reports.own.steps):
-            self._entry_step = self._record.step
+        self._entry_step = self._record.step
         if self._model.step == own_model_step:
             _report_missed_model(self._monitor.status, own_model_step)
 
@@ -249,7 +246,7 @@ class SiteJob(Job):
         own = _native.Batch(
             steps=self._script.steps or 0,
             samples=self._batch_size,
-            ranks=self._script.launch.ranks.size,
+            ranks=self._script.ranks.size,
             **self._batch._asdict(),
         )
         self._monitor.refresh(self.session, force=True)
@@ -364,12 +361,6 @@ def _check_options(script: Script) -> None:
         raise ConfigError(
             'output_dir and log_every need a backend, such as backend="tcp"; '
             "see also `tacit status`"
-        )
-    if script.launch.is_divided:
-        reject_options(
-            options,
-            ["stall_timeout_s", "heartbeat_timeout_s"],
-            "the sites of one launch wait for `timeout_s`",
         )
 
 

@@ -19,12 +19,11 @@ struct FailurePolicy {
   double heartbeat_timeout_s = 10;  // a process is considered dead after this long without a heartbeat
   double timeout_s = 300;           // maximum wait in a round for ranks that make no progress
   int min_ranks = 0;                // quorum needed to continue after a failure; 0 disables fault tolerance
-  bool keeps_members = false;       // broken connections do not evict a site before the heartbeat timeout
 
   // Returns the time in which a site must replace a closed control connection. Its process has usually died,
   // and all other sites wait meanwhile.
   [[nodiscard]] double reconnect_timeout_s() const {
-    return keeps_members || heartbeat_timeout_s < 3 ? heartbeat_timeout_s : 3;
+    return heartbeat_timeout_s < 3 ? heartbeat_timeout_s : 3;
   }
 };
 

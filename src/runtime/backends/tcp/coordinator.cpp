@@ -187,9 +187,8 @@ void Coordinator::await_members() {
   const bool has_quorum = is_quorum(next.members), quorum_without_joiners = is_quorum(survivors);
   const double waited_s = loop_.now() - recovery_start_s_;
   const double reconnect_s = members_.is_open() ? 3 * grace_s : grace_s;  // a site may need a forwarder
-  const bool may_evict_soon = quorum_without_joiners && !policy_.keeps_members;
-  const double required_wait_s =
-      may_evict_soon ? std::min(reconnect_s, policy_.heartbeat_timeout_s) : 1.5 * policy_.heartbeat_timeout_s;
+  const double required_wait_s = quorum_without_joiners ? std::min(reconnect_s, policy_.heartbeat_timeout_s)
+                                                        : 1.5 * policy_.heartbeat_timeout_s;
   if (is_responsive_quorum(next.members) && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);
   members_.set_has_quorum(has_quorum || waited_s <= grace_s);
@@ -397,7 +396,7 @@ std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
   RankState& peer = state(suspect);
   peer.reports =
       loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
-  if (is_elastic() && (policy_.keeps_members || peer.reports < (is_open ? 4 : 2))) return {};
+  if (is_elastic() && peer.reports < (is_open ? 4 : 2)) return {};
   return {suspect};
 }
 

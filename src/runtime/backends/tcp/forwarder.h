@@ -15,7 +15,9 @@ class Forwarder {
  public:
   explicit Forwarder(Scheduler& loop) : loop_(loop) {}
 
-  // Sends one byte to the client as a confirmation. Then copies in both directions until either end closes.
+  // Copies in both directions until either end closes. A positive `bytes_per_s` limits each direction.
+  void splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, double bytes_per_s = 0);
+  // Like splice(), but first sends one byte to the client as a confirmation.
   void connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server);
   [[nodiscard]] std::size_t forwarded_bytes() const { return bytes_; }
   // Thread-safe.
@@ -25,6 +27,9 @@ class Forwarder {
   struct End {
     std::unique_ptr<Stream> stream;
     End* other = nullptr;
+    double bytes_per_s = 0;
+    double due_s = 0;  // of the latest bytes, at that rate
+    Timer delay = {};
     bool is_closed = false;
     std::array<std::byte, 1 << 14> received{};  // one TLS record
   };
@@ -33,7 +38,9 @@ class Forwarder {
     End client, server;
   };
 
+  Link& add_link(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server, double bytes_per_s);
   void read(End& end);
+  void write_when_due(End& end, std::size_t bytes);
   void write(End& end, std::size_t bytes);
 
   Scheduler& loop_;

@@ -737,11 +737,7 @@ JobSettings parse_site_settings(Args& args) {
       static_cast<int>(args.integer("streams", 1, "Number of connections to each site", between(1, 64)));
   site.decision_log =
       args.text("decision_log", "", "File for the decisions from which this session can be replayed");
-  site.scripts_communicate =
-      args.flag("scripts_communicate", false, "Whether the sites' scripts wait for each other between steps");
   args.reject_unused();
-  if (site.scripts_communicate && !site.decision_log.empty())
-    fail("decision_log is only for independent sites");
   if (site.name.empty())
     site.name =
         host_name().substr(0, max_name_size - 6) + (site.port > 0 ? fmt::format(":{}", site.port) : "");

@@ -112,6 +112,14 @@ void configure_socket(int socket) {
   if (may_tune(socket)) tune_low_latency_path(socket);
 }
 
+void configure_tunnel_socket(int socket) {
+  constexpr int interval_s = 10, probes = 12;
+  set(socket, IPPROTO_TCP, TCP_KEEPIDLE, interval_s);
+  set(socket, IPPROTO_TCP, TCP_KEEPINTVL, interval_s);
+  set(socket, IPPROTO_TCP, TCP_KEEPCNT, probes);
+  if (may_tune(socket)) setsockopt(socket, IPPROTO_TCP, TCP_CONGESTION, "bbr", 3);
+}
+
 // A live peer that stops reading still answers every window probe. With nothing to send, a lost probe means
 // little, since the next one follows only after a minute.
 double unacknowledged_s(int socket) {

@@ -22,6 +22,11 @@ void close_in_children(int socket);
 // 0.
 void configure_socket(int socket);
 
+// Further configures a connection without heartbeats. Keepalives close it after two minutes without an
+// answer. BBR replaces CUBIC if the kernel permits it, so that a large transfer builds no queue for small
+// messages.
+void configure_tunnel_socket(int socket);
+
 // See Stream::unacknowledged_s().
 double unacknowledged_s(int socket);
 // See Stream::all_acknowledged().

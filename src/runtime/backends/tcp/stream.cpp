@@ -87,12 +87,9 @@ class SocketStream : public Stream {
                                     IoHandler<Next>{state_, &state_->written});
   }
 
-  bool all_acknowledged() const override {
-    return tacit::tcp::all_acknowledged(state_->socket.lowest_layer().native_handle());
-  }
-  double unacknowledged_s() const override {
-    return tacit::tcp::unacknowledged_s(state_->socket.lowest_layer().native_handle());
-  }
+  int socket() const override { return state_->socket.lowest_layer().native_handle(); }
+  bool all_acknowledged() const override { return tacit::tcp::all_acknowledged(socket()); }
+  double unacknowledged_s() const override { return tacit::tcp::unacknowledged_s(socket()); }
 
   void stop() override {
     state_->stopped = true;

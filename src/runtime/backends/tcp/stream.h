@@ -34,6 +34,8 @@ class Stream {
   [[nodiscard]] virtual double unacknowledged_s() const { return 0; }
   // Returns true if the peer's host has acknowledged all written data.
   [[nodiscard]] virtual bool all_acknowledged() const { return true; }
+  // Returns the descriptor, or -1 if the stream has none.
+  [[nodiscard]] virtual int socket() const { return -1; }
   // Returns the traffic so far. Only encrypted streams count it.
   [[nodiscard]] virtual SentBytes sent_bytes() const { return {}; }
   // Makes sent_bytes() count later writes as payload instead of control traffic.

@@ -43,9 +43,6 @@ class TcpBackend final : public ProcessBackend,
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
   bool connects_sites() const override { return settings_.site.has_value(); }
-  bool scripts_communicate() const override {
-    return connects_sites() && settings_.site->scripts_communicate;
-  }
   int coordinator_rank() const override { return coordinator_rank_; }
   void defer_joins(bool defers) override;
   bool has_deferred_joins() const override {
@@ -74,7 +71,6 @@ class TcpBackend final : public ProcessBackend,
   }
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
   std::string broadcast(const std::string& text) override;
-  bool await_members(double seconds) override;
   Engine& open_engine() override;
   void close_engine() override;
   void set_elastic(bool enabled) override;
@@ -138,7 +134,6 @@ class TcpBackend final : public ProcessBackend,
   std::vector<int> joined_ranks_;
   int coordinator_rank_ = 0;  // among the current members
   std::uint32_t epoch_ = 0, generation_ = 1;
-  ControlEndpoint* begin_endpoint_ = nullptr;  // on which the epoch began; a failover may retire it
   bool elastic_ = false;
   std::atomic<double> active_s_{0};  // when the node's thread last took a step or waited
   // The members below are accessed on the event loop thread.
@@ -160,10 +155,8 @@ TcpBackend::TcpBackend(const JobSettings& settings)
           settings.identity.rank, settings.identity.size, [this] { poll_while_waiting(); },
           settings.site.has_value()),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
-      control_plane_(
-          loop_, members_,
-          {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks, scripts_communicate()},
-          std::bind_front(&TcpBackend::dial_member, this)) {
+      control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
+                     std::bind_front(&TcpBackend::dial_member, this)) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.job = sha256(settings.identity.job);
@@ -312,7 +305,7 @@ void TcpBackend::check_links() {
   if (!transport_) return;
   const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
   transport_->check_links(interval_s);
-  if (connects_sites() && !scripts_communicate()) leave_if_stalled();
+  if (connects_sites()) leave_if_stalled();
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
 }
 
@@ -344,7 +337,7 @@ void TcpBackend::log_generation() {
   log_members(*this, static_cast<std::uint32_t>(Key(coordinator.incarnation).at(generation_).bits()));
 }
 
-// Creates the transport for a new epoch, and reports that to the coordinator.
+// Creates the transport for a new epoch, and waits for all ranks to do the same.
 void TcpBackend::begin_epoch() {
   if (!rendezvous_done_) rendezvous({});
   if (epoch_ == 0) log_generation();
@@ -358,17 +351,11 @@ void TcpBackend::begin_epoch() {
     check_links();
   });
   members_.on_change([this] { transport_->wake(); });
-  begin_endpoint_ = control_plane_.control();
-  begin_endpoint_->start_round(RoundKind::begin, "", empty_result);
-}
-
-bool TcpBackend::await_members(double seconds) {
-  if (!transport_) begin_epoch();
-  return begin_endpoint_->wait_result(seconds).has_value();
+  control_plane_.control()->run_round(RoundKind::begin, "", empty_result);
 }
 
 Engine& TcpBackend::open_engine() {
-  await_members(forever_s);
+  begin_epoch();
   decisions().write("open", "");
   // A stalled site leaves before the others suspect their connections to it.
   const double timeout_s = settings_.timeout_s + (connects_sites() ? 2 * settings_.heartbeat_timeout_s : 0);

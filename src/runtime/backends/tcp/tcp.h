@@ -20,7 +20,6 @@ struct SiteSettings {
   bool may_start = true;
   int port = 0;
   std::string decision_log = {};
-  bool scripts_communicate = false;
 };
 
 struct JobSettings {

@@ -1,0 +1,1 @@
+"""Runs an unmodified DDP script as a job of sites. See docs/concepts/architecture.md."""

@@ -1,0 +1,112 @@
+"""Compares the sites' learning rates and weights, without waiting for the link."""
+
+import math
+
+import torch
+
+from ..._errors import Error, warn
+from .._replica import _shards
+from .._replica._replica import Replica
+from ._channel import Channel, wait
+from ._collectives import Collectives
+from ._group import pack, unpack
+
+_INTERVAL = 13  # steps; a prime, so that reports fall on all phases of a period
+_SAMPLES = 128
+_SETTLING_STEPS = 100  # until the model has moved further than a few steps' noise
+_FAR = 0.5  # of the distance that training has covered
+
+
+class Comparison:
+    """Exchanges reports with the other sites. Only the first rank of each site has one."""
+
+    def __init__(self, collectives: Collectives, replica: Replica) -> None:
+        network = collectives.network
+        self._collectives = collectives
+        self._replica = replica
+        self._channels = {
+            ranks[0]: Channel(network.connect(ranks[0], "reports"))
+            for ranks in network.sites
+            if ranks[0] != network.rank
+        }
+        self._initial = self._sample()
+        self._sent: tuple[list[float], torch.Tensor] | None = None
+        self._distance = 0.0
+        self._limit = _FAR
+
+    def after_step(self, step: int) -> None:
+        """Now and then, read the previous reports and send the next."""
+        if step % _INTERVAL:
+            return
+        self._compare(step - _INTERVAL)
+        lrs = learning_rates(self._replica.optimizers[0])
+        samples = self._sample()
+        self._sent = lrs, samples
+        for channel in self._channels.values():
+            channel.post(lrs, pack([samples]))
+
+    def warn_if_far(self) -> None:
+        if self._distance > self._limit:
+            self._limit = 2 * self._distance
+            warn(
+                "the script reads this site's weights, which were recently far from the mean of "
+                f"all sites: by {self._distance:.0%} of the distance that training has covered. "
+                "For a better checkpoint, decay the learning rate, shuffle the data across the "
+                "sites, or use a method with more frequent rounds"
+            )
+
+    def close(self) -> None:
+        for channel in self._channels.values():
+            channel.socket.close()
+
+    def _compare(self, step: int) -> None:
+        """Read the reports of a step. Raise Error if the learning rates differ."""
+        if self._sent is None:
+            return
+        lrs, own = self._sent
+        samples = [own]
+        for peer in self._channels:
+            other_lrs, payload = self._receive(peer)
+            if not are_close(lrs, other_lrs):
+                raise Error(
+                    f"in step {step}, this site had the learning rates {lrs}, but "
+                    f"{self._collectives.network.name(peer)} had {other_lrs}. Pass the same "
+                    "arguments on all machines. Weights differ slightly between sites, so "
+                    "all-reduce or broadcast any value that the schedule depends on"
+                )
+            samples.append(torch.empty_like(own))
+            unpack(payload, samples[-1:])
+        if step >= _SETTLING_STEPS:
+            mean = torch.stack(samples).mean(0)
+            self._distance = float((own - mean).norm() / (mean - self._initial).norm())
+
+    def _receive(self, peer: int) -> tuple[list[float], bytearray]:
+        channel = self._channels[peer]
+        while not channel.has_message:
+            if channel.is_closed:
+                self._collectives.network.raise_lost(peer)
+            self._collectives.check()
+            wait(self._channels.values())
+        return channel.take()
+
+    def _sample(self) -> torch.Tensor:
+        """Return evenly spaced weights, in host memory."""
+        tensors = [_shards.local(one).detach() for one in self._replica.parameters.values()]
+        stride = sum(one.numel() for one in tensors) // _SAMPLES | 1
+        samples = []
+        first = 0
+        for tensor in tensors:
+            if first < tensor.numel():
+                samples.append(tensor.reshape(-1)[first::stride].to(tensors[0].device, copy=True))
+            first = (first - tensor.numel()) % stride
+        return torch.cat([one.float() for one in samples]).cpu()
+
+
+def learning_rates(optimizer: torch.optim.Optimizer) -> list[float]:
+    return [float(group.get("lr") or 0) for group in optimizer.param_groups]
+
+
+def are_close(lrs: list[float], others: list[float]) -> bool:
+    return len(lrs) == len(others) and all(
+        math.isclose(lr, other, rel_tol=1e-5, abs_tol=1e-12) for lr, other in zip(lrs, others)
+    )

@@ -1,0 +1,145 @@
+"""Copies weights and files from the first site to the others, unless they have them already."""
+
+import functools
+import hashlib
+import os
+import pathlib
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from ..._errors import ConfigError, inform
+from .._replica import _shards
+from .._replica._checksums import checksum
+from ._collectives import Collectives
+from ._group import pack, unpack
+
+_PIECE_BYTES = 1 << 22
+_PROGRESS_S = 10
+
+
+class _Meter:
+    """Reports the progress of a copy, on one rank of each node."""
+
+    def __init__(self, collectives: Collectives, subject: str, total: int) -> None:
+        network = collectives.network
+        self._reports = total > 0 and any(ranks[0] == network.rank for ranks in network.nodes)
+        self._subject = subject
+        self._total = total
+        self._done = 0
+        self._next_s = 0.0
+        self.add(0)
+
+    def add(self, size: int) -> None:
+        self._done += size
+        if self._reports and time.monotonic() > self._next_s:
+            self._next_s = time.monotonic() + _PROGRESS_S
+            inform(
+                f"copying {self._subject} from the first machine: {self._done / 1e6:,.1f} of "
+                f"{self._total / 1e6:,.1f} MB"
+            )
+
+
+def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> bool:
+    """Give each rank the tensors of its counterpart on the first site. Collective.
+
+    Return whether any differed.
+    """
+    network = collectives.network
+    ranks = list(range(network.size))
+    if any(hasattr(tensor, "device_mesh") for tensor in tensors):
+        index = network.sites[network.site].index(network.rank)
+        ranks = [site[index] for site in network.sites]
+    tensors = [_shards.local(tensor).detach() for tensor in tensors]
+    layout = _digest([(one.shape, one.dtype) for one in tensors])
+    sums = list(map(checksum, tensors))
+    states = collectives.gather("a comparison of the weights", [layout, _digest(sums)], ranks)
+    for rank, (other_layout, _) in zip(ranks, states):
+        if other_layout != layout:
+            raise ConfigError(f"the model of {network.name(rank)} has other shapes or types")
+    if states.count(states[0]) == len(states):
+        return False
+    by_tensor = zip(*collectives.gather("a comparison of the tensors", sums, ranks))
+    different = [tensor for tensor, values in zip(tensors, by_tensor) if len(set(values)) > 1]
+    meter = _Meter(collectives, "the weights that differ", sum(one.nbytes for one in different))
+    for bucket in _buckets(different):
+        own = pack(bucket if network.rank == ranks[0] else [])
+        payload = collectives.run("the copy of the weights", own, ranks=ranks)
+        unpack(payload, bucket)
+        meter.add(len(payload))
+    return True
+
+
+def copy_files(collectives: Collectives) -> None:
+    """Implement --share. Collective. Files that only another node has are kept."""
+    network = collectives.network
+    leaders = [ranks[0] for ranks in network.nodes]
+    if network.rank in leaders:
+        for path in network.settings.share:
+            _copy_tree(collectives, pathlib.Path(path), leaders)
+    collectives.run("the end of --share")
+
+
+def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int]) -> None:
+    rank = collectives.network.rank
+    paths = [root, *sorted(root.rglob("*"))] if rank == 0 else []
+    own = {str(path): _hash_file(path) for path in paths if path.is_file()}
+    hashes = collectives.gather("the list of shared files", own, leaders)[0]
+    own = own or {name: _hash_file(pathlib.Path(name)) for name in hashes}
+    lacking = [name for name in hashes if own[name] != hashes[name]]
+    wanted = collectives.gather("the list of missing files", lacking, leaders)
+    sizes = {name: hashes[name][0] for names in wanted for name in names}
+    meter = _Meter(collectives, str(root), sum(sizes.values()))
+    for name, size in sizes.items():
+        ranks = [0, *(leader for leader, names in zip(leaders, wanted) if name in names)]
+        if rank in ranks:
+            _copy_file(collectives, pathlib.Path(name), size, ranks, meter)
+
+
+def _copy_file(
+    collectives: Collectives, path: pathlib.Path, size: int, ranks: list[int], meter: _Meter
+) -> None:
+    transfer = functools.partial(collectives.run, f"the copy of {path}", ranks=ranks)
+    pieces = range(0, size, _PIECE_BYTES)
+    if collectives.network.rank == 0:
+        with path.open("rb") as source:
+            for _ in pieces:
+                meter.add(len(transfer(source.read(_PIECE_BYTES))))
+        return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f".{path.name}.{collectives.network.rank}.partial")
+    with partial.open("wb") as target:
+        for _ in pieces:
+            meter.add(target.write(transfer()))
+    if path.exists():
+        shutil.copymode(path, partial)
+    os.replace(partial, path)
+
+
+def _hash_file(path: pathlib.Path) -> list[object]:
+    """Return the size and the hash, or nothing if the file does not exist."""
+    if not path.is_file():
+        return []
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while piece := file.read(_PIECE_BYTES):
+            digest.update(piece)
+        return [file.tell(), digest.hexdigest()]
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+
+
+def _buckets(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    """Split and group tensors into messages of a few megabytes."""
+    bucket: list[torch.Tensor] = []
+    for tensor in tensors:
+        for rows in torch.atleast_1d(tensor).chunk(1 + tensor.nbytes // _PIECE_BYTES):
+            bucket.append(rows)
+            if sum(one.nbytes for one in bucket) >= _PIECE_BYTES:
+                yield bucket
+                bucket = []
+    yield bucket

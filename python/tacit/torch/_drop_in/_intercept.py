@@ -1,0 +1,236 @@
+"""Every point at which tacit intercepts PyTorch for an unmodified script.
+
+PyTorch has a public hook only for optimizer steps, so other functions are wrapped.
+"""
+
+import contextlib
+import functools
+import importlib
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, Protocol
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from ..._errors import ConfigError
+from .._replica._masters import optimized_parameters
+from ._group import CrossSiteGroup
+from ._training import Training
+
+_c10d: Any = dist.distributed_c10d
+_uncompiled: Any = torch.compiler.disable
+_Function = Callable[..., Any]
+
+
+class StepObserver(Protocol):
+    def before_backward(self) -> None: ...
+    def after_backward(self, loss: torch.Tensor | None) -> None: ...
+    def after_step(self, optimizer: Optimizer) -> None: ...
+
+
+def install(training: Training) -> None:
+    """Intercept PyTorch for the rest of the process."""
+    _route_process_groups(training)
+    _confine_ddp(training)
+    _confine_fsdp(training)
+    _follow_optimizers(training)
+    observe_steps(training)
+
+
+def observe_steps(observer: StepObserver) -> None:
+    """Report each outermost backward pass with its unscaled loss, and each optimizer step."""
+    depth = 0  # activation checkpointing may nest passes
+    scale: Any = None
+
+    @_wraps(torch.amp.GradScaler, "scale")
+    def _(original: _Function, scaler: Any, outputs: Any) -> Any:
+        nonlocal scale
+        result = original(scaler, outputs)
+        scale = scaler._scale if scaler.is_enabled() else None
+        return result
+
+    @_wraps(torch.autograd, "backward")
+    @_uncompiled
+    def _(original: _Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        nonlocal depth, scale
+        if depth == 0:
+            observer.before_backward()
+        depth += 1
+        try:
+            original(tensors, *args, **kwargs)
+        finally:
+            depth -= 1
+        if depth > 0:
+            return
+        loss = None
+        if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
+            loss = tensors.detach() if scale is None else tensors.detach() / scale
+        scale = None
+        observer.after_backward(loss)
+
+    register_optimizer_step_post_hook(_uncompiled(lambda one, *_: observer.after_step(one)))
+
+
+def _route_process_groups(training: Training) -> None:
+    """Give a group that spans sites tacit's backend, under the name of the requested one."""
+    collectives = training.collectives
+    ranks: list[int] = []  # of the group that is being created
+    dist.Backend.register_backend(
+        "tacit", lambda *_: CrossSiteGroup(collectives, training.usage, ranks), devices=["cpu"]
+    )
+
+    @_wraps(_c10d, "_new_process_group_helper")
+    def _(original: _Function, *args: Any, **kwargs: Any) -> Any:
+        nonlocal ranks
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        ranks = arguments["global_ranks_in_group"]
+        if not ranks:
+            ranks = list(range(collectives.network.size))
+            collectives.timeout_s = arguments["timeout"].total_seconds()
+            if (arguments["group_rank"], arguments["group_size"]) != (
+                collectives.network.rank,
+                len(ranks),
+            ):
+                raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
+        if not _spans_sites(training, ranks):
+            return original(**arguments)
+        if ranks != sorted(ranks):
+            raise ConfigError("the ranks of a process group that spans sites must be sorted")
+        group, store = original(**arguments | {"backend": dist.Backend("tacit"), "device_id": None})
+        if isinstance(group, CrossSiteGroup):
+            _c10d._world.pg_map[group] = arguments["backend"], store
+        return group, store
+
+
+def _confine_ddp(training: Training) -> None:
+    """Let DDP average gradients and broadcast buffers only within the site."""
+
+    @_wraps(torch.nn.parallel.distributed, "_get_default_group")  # copies of a wrapper use it too
+    def _(original: _Function) -> Any:
+        return training.ranks.device_group
+
+    @_wraps(DistributedDataParallel, "__init__")
+    def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> None:
+        arguments = inspect.signature(original).bind(wrapper, *args, **kwargs).arguments
+        mesh = arguments.get("device_mesh")
+        group = arguments.get("process_group") if mesh is None else mesh.get_group()
+        if group is not None and not isinstance(group, CrossSiteGroup):
+            return original(**arguments)
+        if dist.get_world_size(group) != dist.get_world_size():
+            raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
+        original(**arguments | {"process_group": None, "device_mesh": None})
+        training.add_wrapper(wrapper)
+
+    @_wraps(DistributedDataParallel, "register_comm_hook")
+    def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
+        if state is None or isinstance(state, CrossSiteGroup):
+            state = wrapper.process_group
+        elif hasattr(state, "process_group"):
+            state.process_group = wrapper.process_group
+        original(wrapper, state, hook)
+
+
+def _confine_fsdp(training: Training) -> None:
+    """Let `fully_shard` replicate only within the site, and refuse to shard across sites."""
+    sites = training.collectives.network.sites
+
+    @functools.cache
+    def site_mesh(mesh: Any) -> Any:
+        if mesh.ndim != 2 or any(_spans_sites(training, row) for row in mesh.mesh.tolist()):
+            _refuse_sharding("fully_shard")
+        if mesh.mesh.flatten().tolist() != sum(sites, []) or len(set(map(len, sites))) > 1:
+            raise ConfigError("fully_shard needs equal sites, and a mesh of all ranks in order")
+        names = mesh.mesh_dim_names
+        if mesh.size(0) == len(sites):
+            return mesh[names[1]]
+        ranks = mesh.mesh.view(len(sites), -1, mesh.size(1))
+        return DeviceMesh(mesh.device_type, ranks, mesh_dim_names=("site", *names))[names]
+
+    def fully_shard(original: _Function, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
+        if mesh is None:
+            _refuse_sharding("fully_shard")
+        if not _spans_sites(training, mesh.mesh.flatten().tolist()):
+            return original(module, mesh=mesh, **kwargs)
+        result = original(module, mesh=site_mesh(mesh), **kwargs)
+        for one in module if isinstance(module, list) else [module]:
+            training.add_sharded(one)
+        return result
+
+    for name in ("torch.distributed._composable.fsdp", "torch.distributed.fsdp"):
+        with contextlib.suppress(ImportError, AttributeError):  # it has moved between versions
+            _wraps(importlib.import_module(name), "fully_shard")(fully_shard)
+
+    @_wraps(FullyShardedDataParallel, "__init__")
+    def _(*args: Any, **kwargs: Any) -> None:
+        _refuse_sharding("FullyShardedDataParallel")
+
+
+def _follow_optimizers(training: Training) -> None:
+    """Keep the sites' steps and learning rates equal, although their gradients differ."""
+
+    @_wraps(Optimizer, "__init__")
+    def _(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+            _refuse_sharding("ZeroRedundancyOptimizer")
+        original(optimizer, *args, **kwargs)
+        training.add_optimizer(optimizer)
+
+    @_wraps(torch.amp.GradScaler, "_maybe_opt_step")
+    def _(
+        original: _Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if not (
+            training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values())
+        ):
+            return original(scaler, optimizer, state, *args, **kwargs)
+        gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
+        for parameter in gradients:
+            parameter.grad = None
+        result = optimizer.step(*args, **kwargs)
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient
+        return result
+
+    @_wraps(ReduceLROnPlateau, "step")
+    def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
+        if training.synchronizes(scheduler.optimizer):
+            metrics = training.collectives.gather("ReduceLROnPlateau.step", float(metrics))[0]
+        original(scheduler, metrics, *args, **kwargs)
+
+    @_wraps(torch.nn.Module, "load_state_dict")
+    def _(original: _Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
+        training.before_load(module)
+        return original(module, *args, **kwargs)
+
+
+def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
+    """Replace a function with the decorated one, whose first argument is the original."""
+    original = getattr(owner, name)
+
+    def replace(replacement: _Function) -> None:
+        @functools.wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return replacement(original, *args, **kwargs)
+
+        setattr(owner, name, wrapper)
+
+    return replace
+
+
+def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
+    return len(set(map(training.collectives.network.site_of, ranks))) > 1
+
+
+def _refuse_sharding(name: str) -> NoReturn:
+    raise ConfigError(
+        f"{name} would shard across sites, and send the whole model between them in every step. "
+        "Use DistributedDataParallel with a plain optimizer, or fully_shard with a two-dimensional "
+        "mesh that replicates across the sites and shards within each"
+    )

@@ -1,0 +1,152 @@
+"""Synchronizes the parameters of one optimizer between the sites."""
+
+import enum
+import math
+
+import torch
+
+from ..._ffi._native import MethodFlag, StepFlag
+from ..._session import method_flags
+from .._replica import _shards
+from .._replica._ranks import Ranks
+from .._replica._replica import PartialReplica
+from .._sites._driver import Driver
+from .._sites._job import Script
+from .._sites._model import SiteModel
+from .._sites._options import Options
+from ._collectives import Collectives
+from ._comparison import Comparison
+from ._job import FixedJob
+
+
+class Stage(enum.Enum):
+    """The progress of a step."""
+
+    IDLE = enum.auto()  # no gradients since the last step, so a further one does not count
+    COMPUTED = enum.auto()
+    BEGUN = enum.auto()  # the session's step has begun, and has left the gradients alone
+    AVERAGED = enum.auto()  # it has replaced them
+
+
+class _Load(enum.Enum):
+    """What `load_state_dict` has overwritten last, since the previous step."""
+
+    NOTHING = enum.auto()
+    TRAINED_WEIGHTS = enum.auto()
+    OTHER_WEIGHTS = enum.auto()  # such as a moving average that the script has evaluated
+
+
+class Part:
+    """Has its own session, so that a round never changes weights that another loss still needs.
+
+    All ranks of the job call each method together, unless noted.
+
+    Attributes:
+        replica: The parameters and their optimizer.
+        ids: The identities of the parameters.
+        stage: That of the current step.
+        steps: The completed steps.
+    """
+
+    def __init__(
+        self, replica: PartialReplica, ranks: Ranks, collectives: Collectives, first_step_s: float
+    ) -> None:
+        settings = collectives.network.settings
+        self.replica = replica
+        self.ids = set(map(id, replica.parameters.values()))
+        self.stage = Stage.COMPUTED
+        self.steps = 0
+        self._ranks = ranks
+        self._collectives = collectives
+        self._method = method_flags(settings.method)
+        self._losses: list[torch.Tensor] = []
+        self._load = _Load.NOTHING
+        self._trained = self._fingerprint()
+        self._comparison = Comparison(collectives, replica) if ranks.rank == 0 else None
+        options = Options(steps_per_epoch=settings.steps_per_epoch)
+        script = Script(replica, ranks, settings.method, 1, settings.steps, {"samples": 0}, options)
+        model = SiteModel(script, self._method)
+        self._job = FixedJob(script, model, collectives, first_step_s)
+        self._driver = Driver(script, model, self._job, MethodFlag.GRADIENTS in self._method)
+        self._driver.start()
+
+    def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
+        """Average the gradients if the site has just done so, and the method requires it."""
+        if loss is not None and MethodFlag.LOSS in self._method:
+            self._losses.append(loss)
+        if self.stage == Stage.IDLE:
+            self.stage = Stage.COMPUTED
+        if not (is_reduced and self._driver.precedes_optimizer) or self.stage == Stage.BEGUN:
+            return
+        self._collectives.clock += 1
+        if self.stage == Stage.AVERAGED:  # the script accumulates, or has skipped its step
+            self._driver.after_step()
+        flags = self._driver.before_step(self._take_loss())
+        if flags is None or StepFlag.GRADIENT_EXCLUDED in flags:
+            for gradient in self.replica.gradients().values():
+                gradient.fill_(math.nan)  # as with DDP, so that all sites skip the step
+        is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
+        self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if self.stage == Stage.IDLE:
+            return
+        self._collectives.clock += 1
+        self.replica.follow(optimizer)
+        if self.stage == Stage.COMPUTED:
+            self._driver.before_step(self._take_loss())
+        self._driver.after_step()
+        if self.stage == Stage.BEGUN and MethodFlag.LOOKAHEAD in self._method:
+            self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
+        self.stage = Stage.IDLE
+        self.steps += 1
+        self._load = _Load.NOTHING
+        self._trained = self._fingerprint()
+        if self._comparison:
+            self._comparison.after_step(self.steps)
+
+    def before_load(self) -> None:
+        """Note that the script loads weights. Any rank may call this alone."""
+        self._load = _Load.TRAINED_WEIGHTS if self._is_as_trained() else _Load.OTHER_WEIGHTS
+
+    def was_replaced(self) -> bool:
+        """Return whether the script continues from loaded weights. Does not communicate."""
+        if self._load == _Load.OTHER_WEIGHTS:
+            return not self._is_as_trained()
+        return self._load == _Load.TRAINED_WEIGHTS
+
+    def before_save(self) -> None:
+        """Warn if the weights are unlike the other sites'. Any rank may call this alone."""
+        if self._comparison:
+            self._comparison.warn_if_far()
+
+    def describe_plan(self) -> str:
+        """On the first rank of a site, return the latest choice of `auto`, if any."""
+        plan = self._job.session.stats().get("plan")
+        if not plan:
+            return ""
+        if not plan["bits"]:
+            return "averaged gradients"
+        return f"{plan['bits']:.2g} bits per parameter with a period of {plan['period']}"
+
+    def close(self) -> None:
+        """Disconnect. Each site keeps its weights. Any rank may call this alone."""
+        self._driver.close()
+        if self._comparison:
+            self._comparison.close()
+
+    def _take_loss(self) -> float:
+        """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""
+        if not self._losses:
+            return math.nan
+        own = torch.tensor([sum(map(float, self._losses))], dtype=torch.float64, device="cpu")
+        self._losses = []
+        loss = float(self._ranks.sum(own)) / self._ranks.size
+        return loss if math.isfinite(loss) else math.inf
+
+    def _fingerprint(self) -> torch.Tensor:
+        last = _shards.local(next(reversed(self.replica.parameters.values())))
+        return last.detach().reshape(-1)[:1024].clone()
+
+    def _is_as_trained(self) -> bool:
+        return torch.equal(self._fingerprint().to(self._trained), self._trained)

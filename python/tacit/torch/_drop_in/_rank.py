@@ -1,0 +1,94 @@
+"""The entry point of each rank: joins the job, and runs the script in it."""
+
+import argparse
+import os
+import runpy
+import sys
+from collections.abc import Callable
+
+from ..._errors import ConfigError, Error, PeerLostError, inform
+from ._collectives import Collectives
+from ._copies import copy_files
+from ._intercept import install
+from ._network import Network
+from ._settings import (
+    DEFAULT_PORT,
+    Invitation,
+    Node,
+    Settings,
+    add_arguments,
+    add_script_arguments,
+    check_script,
+    given_settings,
+)
+from ._training import Training
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "torchrun [OPTION...] -m tacit.run",
+        description="Run an unmodified DDP script over slow links. Each node is a site.",
+        allow_abbrev=False,
+    )
+    add_arguments(parser)
+    add_script_arguments(parser)
+    arguments = parser.parse_args()
+    try:
+        check_script(arguments.script, arguments.module)
+        network = Network(Node.inherit() or _node_of_torchrun(arguments))
+    except Error as error:
+        sys.exit(f"tacit: {error}")
+    try:
+        run_in_job(network, lambda: run_script(arguments))
+    except PeerLostError as error:  # this rank's traceback would only distract
+        sys.exit(f"tacit: {error}")
+
+
+def run_script(arguments: argparse.Namespace) -> None:
+    """Run a script as Python would. Return if it exits with 0."""
+    sys.argv = [arguments.script, *arguments.arguments]
+    try:
+        if arguments.module:
+            runpy.run_module(arguments.script, run_name="__main__", alter_sys=True)
+        else:
+            sys.path[0] = os.path.dirname(os.path.realpath(arguments.script))
+            runpy.run_path(os.path.abspath(arguments.script), run_name="__main__")
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise
+
+
+def run_in_job(network: Network, script: Callable[[], object]) -> None:
+    """Run a script as one rank, and wait for the others. If it fails, so do they."""
+    os.environ.update(network.environment())
+    if network.settings.nodes_per_site == 1:
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        os.environ["NCCL_SOCKET_IFNAME"] = "lo"
+    ranks = network.sites[network.site]
+    if network.rank == ranks[0]:
+        inform(
+            f"this is site {network.site} of {len(network.sites)}, with {len(ranks)} of the job's "
+            f"{network.size} ranks"
+        )
+    training = Training(Collectives(network))
+    try:
+        copy_files(training.collectives)
+        install(training)
+        script()
+        training.finish()
+    except BaseException as error:
+        network.abort(error)
+        training.close()
+        raise
+    network.close()
+
+
+def _node_of_torchrun(arguments: argparse.Namespace) -> Node:
+    """Describe this node without the launcher's store, which is not encrypted."""
+    if "GROUP_WORLD_SIZE" not in os.environ:
+        raise ConfigError("run this module with torchrun, or the script with `tacit launch`")
+    settings = Settings(int(os.environ["GROUP_WORLD_SIZE"]), **given_settings(arguments))
+    settings.check()
+    rank = int(os.environ["GROUP_RANK"])
+    port = int(os.environ.get("TACIT_PORT") or DEFAULT_PORT)
+    return Node(f"node {rank}", rank, Invitation(os.environ["MASTER_ADDR"], port), settings, port)

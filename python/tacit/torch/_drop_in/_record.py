@@ -1,0 +1,64 @@
+"""Runs a script, and logs the time and the loss of its steps for `tacit trial`."""
+
+import argparse
+import json
+import os
+import pathlib
+import time
+
+import torch
+
+from .._replica._masters import optimized_parameters
+from ._intercept import observe_steps
+from ._rank import run_script
+from ._settings import add_script_arguments
+
+
+class _Recorder:
+    """Follows the first optimizer. Its loss is the sum of those since the last step of any."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[int, int] = {}  # by the identity of each optimizer's first parameter
+        self._pending: list[torch.Tensor] = []
+        self._losses: list[torch.Tensor] = []
+        self._times_s: list[float] = []
+
+    def before_backward(self) -> None:
+        pass
+
+    def after_backward(self, loss: torch.Tensor | None) -> None:
+        if loss is not None:
+            self._pending.append(loss.float().sum())
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if not self._pending:
+            return
+        parameters = optimized_parameters(optimizer)
+        self._sizes[id(parameters[0])] = sum(p.nbytes for p in parameters if p.requires_grad)
+        if id(parameters[0]) == next(iter(self._sizes)):
+            self._losses.append(torch.stack(self._pending).sum())
+            self._times_s.append(time.monotonic())
+        self._pending = []
+
+    def save(self, path: pathlib.Path) -> None:
+        record = {
+            "losses": list(map(float, self._losses)),
+            "times_s": [time_s - self._times_s[0] for time_s in self._times_s],
+            "gradient_bytes": sum(self._sizes.values()),
+        }
+        path.write_text(json.dumps(record))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--directory", type=pathlib.Path)
+    add_script_arguments(parser)
+    arguments = parser.parse_args()
+    recorder = _Recorder()
+    observe_steps(recorder)
+    run_script(arguments)
+    recorder.save(arguments.directory / f"rank{os.environ['RANK']}.json")
+
+
+if __name__ == "__main__":
+    main()

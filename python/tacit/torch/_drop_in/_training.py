@@ -1,0 +1,305 @@
+"""Follows a script's models and optimizers, and gives each optimizer's parameters a `Part`."""
+
+import gc
+import time
+import weakref
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from ..._errors import ConfigError, inform, warn
+from .._replica import _shards
+from .._replica._checksums import checksum
+from .._replica._masters import optimized_parameters
+from .._replica._ranks import Ranks
+from .._replica._replica import PartialReplica
+from ._collectives import Collectives, Usage
+from ._comparison import are_close, learning_rates
+from ._copies import copy_weights
+from ._part import Part, Stage
+
+_MAX_PARTS = 16
+_SHARE_HINT = (
+    "The machines share no files, so pass --share with the checkpoint's file or directory, which "
+    "copies it from the first machine"
+)
+_NOT_ATTACHED = (
+    "no model is wrapped in DistributedDataParallel or fully_shard across all ranks, so tacit "
+    "cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate needs "
+    "ACCELERATE_USE_CPU=1. For DeepSpeed or a hand-written all-reduce, use tacit.torch.Site"
+)
+
+
+class _Model:
+    """The gradients that PyTorch would have averaged over all ranks for one module."""
+
+    def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
+        self._wrapper = None if wrapper is None else weakref.ref(wrapper)
+        self._versions: list[object] = []
+        self.parameters = {id(p): p for p in parameters if p.requires_grad}
+
+    @property
+    def is_reduced(self) -> bool:
+        """Whether new gradients are the site's mean, unlike those within `no_sync`."""
+        wrapper = self._wrapper and self._wrapper()
+        return wrapper is None or wrapper.require_forward_param_sync
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._wrapper is not None and self._wrapper() is None
+
+    def before_backward(self) -> None:
+        self._versions = self._gradient_versions()
+
+    def has_new_gradients(self, module: Module) -> bool:
+        if not self.parameters:  # FSDP replaces them until its first pass
+            _shards.reshard(module)
+            self.parameters = {id(p): p for p in module.parameters()}
+        return not self.is_abandoned and self._gradient_versions() != self._versions
+
+    def _gradient_versions(self) -> list[object]:
+        gradients = (p.grad for p in self.parameters.values())
+        return [(id(one), _shards.local(one)._version) for one in gradients if one is not None]
+
+
+class Training:
+    """Receives the script's events from `_intercept`."""
+
+    def __init__(self, collectives: Collectives) -> None:
+        self.collectives = collectives
+        self.usage = Usage(warns=collectives.network.rank == 0)
+        self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
+        self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
+        self._optimizers: list[weakref.ref[Optimizer]] = []
+        self._parts: list[Part] = []
+        self._unattached: dict[int, int] = {}  # the checksums of parameters with gradients
+        self._wrapped_models = 0
+        self._backward_passes = 0
+        self._loads = 0
+        self._step_begin_s = time.monotonic()
+        self._first_step: tuple[float, float] = 0, 0  # the time and the waits, at its end
+        self._last_step = self._first_step
+
+    @property
+    def ranks(self) -> Ranks:
+        """Those of this site. The first use after `init_process_group` is collective."""
+        world = dist.distributed_c10d._get_default_group()
+        if world not in self._ranks:
+            self._ranks[world] = Ranks(self.collectives.network.sites)
+        return self._ranks[world]
+
+    def add_wrapper(self, wrapper: Any) -> None:
+        """Complete the initial broadcast of a DistributedDataParallel that spans only its site."""
+        module = wrapper.module
+        parameters, buffers = (
+            [tensor for name, tensor in named if name not in wrapper.parameters_to_ignore]
+            for named in (module.named_parameters(), module.named_buffers())
+        )
+        self._close(self._parts_of(parameters))
+        self._close_abandoned()
+        differed = copy_weights(
+            self.collectives, parameters + (buffers if _syncs_buffers(wrapper) else [])
+        )
+        if differed and not self._parts:
+            self._check_loads()
+        self._add_model(module, _Model(wrapper, parameters))
+
+    def add_sharded(self, module: Module) -> None:
+        """Add a module that is sharded within its site, in place of its submodules."""
+        for child in module.modules():
+            self._models.pop(child, None)
+        self._add_model(module, _Model())
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        self._optimizers = [one for one in self._optimizers if one() is not None]
+        self._optimizers.append(weakref.ref(optimizer))
+
+    def before_backward(self) -> None:
+        for model in self._models.values():
+            model.before_backward()
+
+    def after_backward(self, loss: torch.Tensor | None) -> None:
+        self._backward_passes += 1
+        models = [one for module, one in self._models.items() if one.has_new_gradients(module)]
+        computed = {key for model in models for key in model.parameters}
+        reduced = {key for model in models if model.is_reduced for key in model.parameters}
+        self._close([part for part in self._parts if part.ids & reduced and part.was_replaced()])
+        for reference in reversed(self._optimizers):  # the newest one is most likely in use
+            if (optimizer := reference()) is not None:
+                self._attach(optimizer, reduced)
+        for part in self._parts:
+            if part.ids & computed:
+                part.after_backward(loss, is_reduced=bool(part.ids & reduced))
+        if self._backward_passes.bit_count() == 1:  # 1, 2, 4, ...
+            self._check_unattached(models)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        if self._backward_passes and not self._wrapped_models:
+            raise ConfigError(f"the script has begun to train, but {_NOT_ATTACHED}")
+        for part in self._parts_of(optimized_parameters(optimizer)):
+            if part.stage == Stage.IDLE:
+                continue
+            part.after_step(optimizer)
+            self._step_begin_s = time.monotonic()
+            if part is self._parts[0]:
+                self._count_step()
+
+    def synchronizes(self, optimizer: Optimizer) -> bool:
+        return bool(self._parts_of(optimized_parameters(optimizer)))
+
+    def has_own_gradients(self, optimizer: Optimizer) -> bool:
+        """Return whether other sites may take a step that an overflow would skip on this one."""
+        parts = self._parts_of(optimized_parameters(optimizer))
+        return any(part.stage in (Stage.COMPUTED, Stage.BEGUN) for part in parts)
+
+    def before_load(self, module: Module) -> None:
+        self._loads += 1
+        for part in self._parts_of(module.parameters()):
+            part.before_load()
+
+    def finish(self) -> None:
+        """Wait until all ranks have reached the end of the script."""
+        self.collectives.timeout_s = float("inf")
+        self.collectives.run("the end of the script")
+        if self._backward_passes and not self._wrapped_models:
+            raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
+        if self.collectives.network.rank == 0:
+            self._summarize()
+        self.close()
+
+    def close(self) -> None:
+        while self._parts:
+            self._parts.pop().close()
+
+    def _add_model(self, module: Module, model: _Model) -> None:
+        self._models[module] = model
+        self._wrapped_models += 1
+        self._step_begin_s = time.monotonic()
+        _shards.uncopied(module.register_state_dict_pre_hook(self._before_save))
+        layers = (one for one in module.modules() if isinstance(one, torch.nn.SyncBatchNorm))
+        if self.collectives.network.rank == 0 and any(one.process_group is None for one in layers):
+            warn(
+                "each SyncBatchNorm layer waits for the other sites twice per step. Use BatchNorm, "
+                "or pass convert_sync_batchnorm a group from torch.distributed.new_subgroups()"
+            )
+
+    def _before_save(self, module: Module, *_: object) -> None:
+        for part in self._parts_of(module.parameters()):
+            part.before_save()
+
+    def _parts_of(self, parameters: Iterable[torch.Tensor]) -> list[Part]:
+        ids = set(map(id, parameters))
+        return [part for part in self._parts if part.ids & ids]
+
+    def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
+        """Create a part for an optimizer's parameters that have none, once some have gradients."""
+        ids = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
+        ids = ids.difference(*(part.ids for part in self._parts))
+        if not ids & reduced:
+            return
+        if len(self._parts) == _MAX_PARTS:
+            raise ConfigError(
+                f"at most {_MAX_PARTS} optimizers are supported; use parameter groups"
+            )
+        step_s = time.monotonic() - self._step_begin_s
+        models = {key: one for key, one in self._models.items() if ids & one.parameters.keys()}
+        ids &= {key for model in models.values() for key in model.parameters}
+        replica = PartialReplica(list(models), optimizer, ids)
+        if not self.usage.step:
+            self._check_resumed_state(optimizer)
+        if copy_weights(self.collectives, list(replica.weights().values())):
+            replica.update_parameters()
+            if not self.usage.step:
+                self._check_loads()
+        self._parts.append(Part(replica, self.ranks, self.collectives, step_s))
+        self._step_begin_s = time.monotonic() - step_s
+        self.usage.parameters += sum(p.numel() for p in replica.parameters.values())
+
+    def _close(self, parts: list[Part]) -> None:
+        for part in parts:
+            self.collectives.run("the first use of new weights")
+            self._parts.remove(part)
+            part.close()
+
+    def _close_abandoned(self) -> None:
+        """Free the state of models that the script has dropped, as in cross-validation."""
+        if self._parts:
+            gc.collect()
+            models = [model for model in self._models.values() if not model.is_abandoned]
+            used = self._parts_of(p for model in models for p in model.parameters.values())
+            votes = self.collectives.gather("a new model", [one in used for one in self._parts])
+            self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
+
+    def _check_resumed_state(self, optimizer: Optimizer) -> None:
+        states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
+        steps = max((int(state.get("step", 1)) for state in states), default=0)
+        lrs = learning_rates(optimizer)
+        network = self.collectives.network
+        reports = self.collectives.gather("the first step", [steps, lrs])
+        first_steps, first_lrs = reports[0]
+        for rank, (steps, lrs) in enumerate(reports):
+            if steps != first_steps:
+                raise ConfigError(
+                    f"{network.name(0)} and {network.name(rank)} resume from different states of "
+                    f"the optimizer. {_SHARE_HINT}"
+                )
+            if not are_close(lrs, first_lrs):
+                raise ConfigError(
+                    f"{network.name(0)} starts with the learning rates {first_lrs}, but "
+                    f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
+                    f"resume from the same state. {_SHARE_HINT}"
+                )
+
+    def _check_loads(self) -> None:
+        """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
+        if self._loads and self.ranks.rank == 0:
+            warn(
+                "this site has loaded weights that other sites lack, so all now have those of rank "
+                "0. If the script resumes, the sites may be at different steps. "
+                f"{_SHARE_HINT}"
+            )
+
+    def _check_unattached(self, models: list[_Model]) -> None:
+        before = self._unattached
+        self._unattached = {
+            key: checksum(_shards.local(p))
+            for model in models
+            for key, p in model.parameters.items()
+            if p.grad is not None and not any(key in one.ids and one.steps for one in self._parts)
+            if model.is_reduced
+        }
+        if any(before.get(key, value) != value for key, value in self._unattached.items()):
+            raise ConfigError(
+                "the script changes parameters without passing them to a torch.optim.Optimizer "
+                "and calling its step(), so tacit cannot synchronize them. If the optimizer has "
+                "float32 copies of them, use autocast instead, or tacit.torch.Site"
+            )
+
+    def _count_step(self) -> None:
+        self.usage.step += 1
+        self._last_step = time.monotonic(), self.collectives.waited_s
+        if self.usage.step == 1:
+            self._first_step = self._last_step
+
+    def _summarize(self) -> None:
+        steps = self.usage.step - 1
+        if steps < 0:
+            warn("the script has not trained a model with DDP or fully_shard")
+        if steps <= 0:
+            return
+        elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
+        plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
+        inform(
+            f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which this site waited "
+            f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.2g} "
+            "collective calls per step" + (f". The last plan: {plans}" if plans else "")
+        )
+
+
+def _syncs_buffers(wrapper: Any) -> bool:
+    attributes = vars(wrapper)
+    return bool(attributes.get("forward_sync_buffers", attributes.get("broadcast_buffers")))

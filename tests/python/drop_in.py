@@ -1,0 +1,135 @@
+"""Runs functions as the script of a drop-in job, and real launchers."""
+
+import contextlib
+import importlib
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+import time
+import traceback
+
+import torch
+import torch.distributed as dist
+
+import job
+from tacit.torch._drop_in._network import Network
+from tacit.torch._drop_in._rank import run_in_job
+from tacit.torch._drop_in._settings import Invitation, Node, Settings
+from training import recorded_warnings
+
+SCRIPTS = pathlib.Path(__file__).with_name("ddp_scripts")
+EXAMPLE = pathlib.Path(__file__).parents[2] / "examples" / "plain_ddp.py"
+SLOW = {"mbit": 1}  # so that `auto` sends sparse updates of the models in these tests
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def attempt(function, nodes=(1, 1), settings=None, **arguments):
+    """Call a function on nodes with these numbers of ranks.
+
+    Return a dictionary for each rank, with its "result" or "error", and its "warnings".
+    """
+    return job.run(
+        "drop_in.run_rank",
+        sum(nodes),
+        timeout=120,
+        script=f"{function.__module__}.{function.__name__}",
+        nodes=nodes,
+        settings=settings or {},
+        arguments=arguments,
+    )
+
+
+def run(function, nodes=(1, 1), settings=None, **arguments):
+    """Like `attempt`, but expect neither errors nor warnings, and return the results."""
+    ranks = attempt(function, nodes, settings, **arguments)
+    assert not any(rank.get("error") or rank["warnings"] for rank in ranks), [
+        (rank.get("traceback"), rank["warnings"]) for rank in ranks
+    ]
+    return [rank["result"] for rank in ranks]
+
+
+def run_with_gloo(function, ranks, **arguments):
+    script = f"{function.__module__}.{function.__name__}"
+    return list(job.run("drop_in.call", ranks, script=script, arguments=arguments))
+
+
+def call(script, arguments):
+    module, name = script.split(".")
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo")
+    return getattr(importlib.import_module(module), name)(**arguments)
+
+
+def run_rank(script, nodes, settings, arguments):
+    places = [(node, rank) for node, size in enumerate(nodes) for rank in range(size)]
+    index, local_rank = places[int(os.environ["RANK"])]
+    os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(nodes[index]))
+    first = Invitation("127.0.0.1", int(os.environ["MASTER_PORT"]), 64 * "a")
+    node = Node(str(index), index, first, Settings(len(nodes), **settings), first.port)
+    outcome = {}
+    with recorded_warnings() as warnings:
+        try:
+            run_in_job(Network(node), lambda: outcome.update(result=call(script, arguments)))
+        except Exception as error:
+            outcome.update(error=str(error), traceback=traceback.format_exc())
+    return outcome | {"warnings": [text for text in warnings if "site" in text or "rank" in text]}
+
+
+class Machine:
+    """A launcher in a directory of its own."""
+
+    def __init__(self, directory, *command, **variables):
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        with (directory / "log").open("w") as log:
+            self.process = subprocess.Popen(
+                list(map(str, command)),
+                cwd=directory,
+                stdout=log,
+                stderr=log,
+                env={**os.environ, "OMP_NUM_THREADS": "1", **variables},
+            )
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.terminate()
+        self.process.wait()
+
+    @property
+    def output(self):
+        return (self.directory / "log").read_text()
+
+    def wait_for(self, pattern, timeout_s=300):
+        deadline_s = time.monotonic() + timeout_s
+        while True:
+            is_running = self.process.poll() is None
+            if match := re.search(pattern, self.output):
+                return match
+            assert is_running and time.monotonic() < deadline_s, self.output
+            time.sleep(0.05)
+
+    def invitation(self):
+        return self.wait_for(r"--join (\S+) ")[1]
+
+    def finish(self, code=0):
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(600)
+        assert self.process.returncode == code, self.output
+        return self.output
+
+    def ranks(self):
+        pid = self.process.pid
+        return list(map(int, pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
+
+    def kill(self):
+        for pid in [self.process.pid, *self.ranks()]:
+            os.kill(pid, signal.SIGKILL)

@@ -1,0 +1,215 @@
+"""Tests a drop-in job's process groups and parsers."""
+
+import concurrent.futures
+import contextlib
+import datetime
+import random
+import socket
+import struct
+import time
+
+import hypothesis
+import pytest
+import torch
+import torch.distributed as dist
+from hypothesis import strategies
+
+import drop_in
+import tacit
+from tacit._ffi._tunnel import Tunnel
+from tacit.torch._drop_in._channel import Channel, wait
+from tacit.torch._drop_in._gateway import Gateway, describe
+from tacit.torch._drop_in._settings import Invitation, Node, Settings
+
+DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
+SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]
+OPERATIONS = [
+    *("all_reduce", "reduce", "broadcast", "all_gather", "all_gather_into_tensor", "gather"),
+    *("scatter", "reduce_scatter_tensor", "all_gather_object", "broadcast_object_list", "barrier"),
+]
+fuzz = hypothesis.settings(deadline=None, database=None, max_examples=300)
+json_values = strategies.recursive(
+    strategies.none() | strategies.integers() | strategies.text(), strategies.lists, max_leaves=8
+)
+
+
+def random_collective(choices, ranks, group):
+    """Return its name and its outputs. All values are small integers, so the order is irrelevant."""
+    name, dtype, shape, root = map(choices.choice, (OPERATIONS, DTYPES, SHAPES, ranks))
+    ops = ["SUM", "PRODUCT", "MIN", "MAX", *(["BAND", "BOR", "BXOR"] * (dtype == torch.int64))]
+    op = getattr(dist.ReduceOp, choices.choice(ops))
+    options = {"group": group, "async_op": choices.random() < 0.3}
+    if dist.get_rank() not in ranks:
+        return name, []
+    is_root = dist.get_rank() == root
+    own, *each = torch.randint(4, (1 + len(ranks), *shape)).to(dtype)
+    own, each, flat = own.clone(), [one.clone() for one in each], torch.stack(each).flatten()
+    objects = ["x" * dist.get_rank()] * len(ranks)
+    calls = {
+        "all_reduce": lambda: dist.all_reduce(own, op, **options),
+        "reduce": lambda: dist.reduce(own if is_root else own.clone(), root, op, **options),
+        "broadcast": lambda: dist.broadcast(own, root, **options),
+        "all_gather": lambda: dist.all_gather(each, own, **options),
+        "all_gather_into_tensor": lambda: dist.all_gather_into_tensor(
+            flat, own.view(-1), **options
+        ),
+        "gather": lambda: dist.gather(own, each if is_root else None, root, **options),
+        "scatter": lambda: dist.scatter(own, each if is_root else None, root, **options),
+        "reduce_scatter_tensor": lambda: dist.reduce_scatter_tensor(
+            own.view(-1), flat, op, **options
+        ),
+        "all_gather_object": lambda: dist.all_gather_object(objects, objects[0], group),
+        "broadcast_object_list": lambda: dist.broadcast_object_list(objects, root, group),
+        "barrier": lambda: dist.barrier(**options),
+    }
+    if work := calls[name]():
+        work.wait()
+    return name, [objects, *(hash(one.double().numpy().tobytes()) for one in (own, flat, *each))]
+
+
+def random_collectives(count):
+    torch.manual_seed(dist.get_rank())
+    choices = random.Random(0)
+    groups = [([0, 1, 2, 3, 4], None)] * 3
+    groups += [(ranks, dist.new_group(ranks)) for ranks in ([1, 4], [0, 1], [1, 2, 3, 4])]
+    return [random_collective(choices, *choices.choice(groups)) for _ in range(count)]
+
+
+def test_generated_collectives_give_the_results_of_gloo():
+    expected = drop_in.run_with_gloo(random_collectives, 5, count=200)
+    assert {name for name, _ in expected[0]} == set(OPERATIONS)
+    assert drop_in.run(random_collectives, (2, 1, 2), count=200) == expected
+
+
+def unusual_collectives():
+    rank = dist.get_rank()
+    transposed = torch.arange(6.0).view(2, 3).add(rank).t()
+    dist.all_reduce(transposed, dist.ReduceOp.AVG)
+    weight = torch.nn.Parameter(torch.full((1,), 1.0 + rank))
+    dist.broadcast(weight, 1)
+    with torch.inference_mode():
+        flags = torch.tensor([rank == 1, False])
+    dist.all_reduce(flags, async_op=True).get_future().wait()
+    dist.all_reduce(torch.empty(0))
+    group = dist.new_group()
+    total = torch.ones(1)
+    with concurrent.futures.ThreadPoolExecutor() as pool:  # as for an asynchronous checkpoint
+        pool.submit(lambda: (time.sleep(0.2 * rank), dist.all_reduce(total, group=group)))
+        time.sleep(0.1)
+        dist.barrier()
+    backend = dist.get_backend()
+    dist.destroy_process_group()
+    return transposed[:, 0].tolist(), weight.item(), flags.tolist(), total.item(), backend
+
+
+def test_supports_views_parameters_and_other_threads():
+    assert drop_in.run(unusual_collectives) == 2 * [[[0.5, 1.5, 2.5], 2, [True, False], 2, "gloo"]]
+
+
+def disagree(case):
+    is_first = dist.get_rank() == 0
+    if case == "size":
+        dist.all_reduce(torch.ones(1 + is_first))
+    elif case == "exit" and is_first:
+        dist.barrier()
+    elif case == "exception" and not is_first:
+        raise KeyError("label")
+    elif case == "send":
+        (dist.send if is_first else dist.recv)(torch.ones(1), int(is_first))
+    elif case == "timeout":
+        dist.destroy_process_group()
+        dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
+        time.sleep(0 if is_first else 5)
+        dist.barrier()
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("size", "all_reduce (SUM) of 2 torch.float32 at drop_in_collectives_test.py:"),
+        ("exit", "has reached the end of the script"),
+        ("exception", "label"),
+        ("send", "not supported in a process group that spans sites"),
+        ("timeout", "has not reached barrier"),
+    ],
+)
+def test_all_ranks_report_the_cause_of_a_failure(case, message):
+    for rank in drop_in.attempt(disagree, case=case):
+        assert message in rank["error"]
+
+
+@fuzz
+@hypothesis.given(
+    strategies.lists(
+        strategies.tuples(strategies.lists(json_values), strategies.binary()), max_size=3
+    ),
+    strategies.integers(1, 40),
+)
+def test_messages_survive_any_fragmentation(messages, size):
+    one, other = socket.socketpair()
+    with one, other:
+        channel = Channel(one)
+        for message in messages:
+            channel.post(*message)
+        one.shutdown(socket.SHUT_WR)
+        received = []
+        while fragment := other.recv(size):
+            other.sendall(fragment)
+            channel.pump()
+            while channel.has_message:
+                received.append(channel.take())
+                channel.pump()
+    assert received == messages
+
+
+@fuzz
+@hypothesis.given(
+    strategies.integers(0, 40) | strategies.integers(0, 2**32 - 1),
+    strategies.integers(0, 2**64 - 1),
+    strategies.binary() | strategies.text('[]{}",:1e').map(str.encode),
+)
+@hypothesis.example(50_000, 0, 50_000 * b"[")
+def test_garbage_only_closes_a_channel(header_size, payload_size, data):
+    one, other = socket.socketpair()
+    with one, other:
+        other.sendall(struct.pack("<IQ", header_size, payload_size) + data)
+        other.close()
+        channel = Channel(one)
+        while not channel.is_closed:
+            wait([channel])
+            if channel.has_message:
+                assert isinstance(channel.take()[0], list)
+
+
+@fuzz
+@hypothesis.given(
+    strategies.text() | strategies.from_regex(r"(a{63,65}@)?[\[\]a.:1]+:\d+", fullmatch=True)
+)
+def test_an_invitation_is_refused_or_survives_printing(text):
+    with contextlib.suppress(tacit.ConfigError):
+        invitation = Invitation.parse(text)
+        hypothesis.assume(invitation.host)
+        assert Invitation.parse(str(invitation)) == invitation
+
+
+def test_a_gateway_survives_wrong_secrets_and_requests():
+    tunnel = Tunnel(64 * "a")
+    gateway = Gateway(tunnel, Node("node", 1, Invitation("127.0.0.1", 1), Settings(2), 0))
+    with pytest.raises(tacit.ConfigError, match="different secret"):
+        Tunnel(64 * "b").connect("127.0.0.1", gateway.port, 10)
+    with socket.create_connection(("127.0.0.1", gateway.port)) as plain:
+        channel = Channel(plain)
+        channel.send("join")
+        with pytest.raises(tacit.PeerLostError):
+            channel.receive(10)
+
+    @hypothesis.settings(fuzz, max_examples=50)
+    @hypothesis.given(strategies.sampled_from(["meet", "store", 1]), strategies.lists(json_values))
+    def is_refused(kind, arguments):
+        with gateway.connect() as connection:
+            Channel(connection).send(kind, *arguments)
+            assert connection.recv(1) == b""
+
+    is_refused()
+    assert gateway.applicants.empty()
+    assert describe(tunnel.connect("127.0.0.1", gateway.port, 10))[0] == "node"

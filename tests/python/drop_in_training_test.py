@@ -1,0 +1,403 @@
+"""Tests DDP training loops that know nothing of tacit, in a drop-in job."""
+
+import copy
+import functools
+import gc
+import io
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+
+import drop_in
+import papers
+import tacit.torch
+from drop_in import SLOW
+from tacit.torch._drop_in._training import Training
+from training import batch, loss_of, make_model, make_optimizer, values_of
+
+PARALLEL = {"method": "parallel"}
+
+
+def wide_model(seed=1):
+    """Return a model whose gradients would take seconds on a `SLOW` link."""
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
+
+
+def adam(parameters, **options):
+    return torch.optim.Adam(parameters, 0.002, **options)
+
+
+def train(model, optimizer, steps):
+    for step in steps:
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        time.sleep(0.02)
+        optimizer.step()
+
+
+def parts():
+    return next(one for one in gc.get_objects() if type(one) is Training)._parts
+
+
+def summary(model):
+    """Return the validation loss, the movement of some weights, and the plans."""
+    model = getattr(model, "module", model)
+    moved = torch.tensor(values_of(model)) - torch.tensor(values_of(wide_model()))
+    plans = [part.describe_plan() for part in parts() if dist.get_rank() == 0]
+    with torch.no_grad():
+        return float(loss_of(model, 9999, rank_of_data=0, size=512)), moved[::50].tolist(), plans
+
+
+def check_one_model(summaries):
+    """Sites that trained alone would be further apart than 0.8 of their movement."""
+    losses, moved, plans = zip(*summaries)
+    first, *_, last = torch.tensor(moved)
+    assert max(losses) < 0.4
+    assert (first - last).norm() < 0.35 * first.norm()
+    assert all("bits per parameter" in plan for plan in plans[0])
+
+
+def mixed_precision_loop(skips_sync):
+    """Accumulate, scale, overflow on the last rank, clip, and keep an EMA."""
+    rank = dist.get_rank()
+    model = DistributedDataParallel(make_model(seed=rank, norm=True))
+    ema = copy.deepcopy(model)
+    optimizer = make_optimizer(model)
+    scaler = torch.amp.GradScaler("cpu")
+    for step in range(12):
+        optimizer.zero_grad()
+        for micro_batch in range(2):
+            model.require_backward_grad_sync = micro_batch == 1 or not skips_sync
+            loss = loss_of(model, 2 * step + micro_batch) / 2
+            scaler.scale(loss * (1e36 if (step, rank) == (4, 3) else 1)).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        scaler.step(optimizer)
+        scaler.update()
+        for average, weight in zip(ema.parameters(), model.parameters()):
+            average.data.lerp_(weight.data, 0.1)
+    statistics = model.module[1].running_var.tolist() if rank == 0 else []
+    return [*values_of(model), *values_of(ema), *statistics, scaler.get_scale()]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "settings", "skips_sync"),
+    [
+        ((2, 2), PARALLEL, True),
+        ((1, 3), PARALLEL, False),
+        ((1, 1, 1, 1), PARALLEL | {"nodes_per_site": 2}, True),
+    ],
+)
+def test_parallel_matches_ddp(nodes, settings, skips_sync):
+    expected = drop_in.run_with_gloo(mixed_precision_loop, 4, skips_sync=skips_sync)
+    actual = drop_in.run(mixed_precision_loop, nodes, settings, skips_sync=skips_sync)
+    assert expected[0][-1] == 2**15
+    for own, reference in zip(actual, expected):
+        assert own == pytest.approx(reference, abs=1e-5)
+
+
+def gan(steps):
+    """The generator's graph outlives the discriminator's step, and it steps half as often."""
+    torch.manual_seed(0)
+    generator, critic = (
+        DistributedDataParallel(nn.Sequential(nn.Linear(10, 32), nn.Tanh(), nn.Linear(32, size)))
+        for size in (10, 1)
+    )
+    optimizers = [torch.optim.SGD(one.parameters(), 0.05) for one in (generator, critic)]
+    for step in range(steps):
+        noise, _ = batch(step)
+        with torch.set_grad_enabled(step % 2 == 1):
+            fake = generator(noise)
+        critic.zero_grad()
+        (critic(noise + 2) - 1).square().mean().backward()
+        critic(fake.detach()).square().mean().backward()
+        optimizers[1].step()
+        if fake.requires_grad:
+            generator.zero_grad()
+            (critic(fake) - 1).square().mean().backward()
+            optimizers[0].step()
+    return values_of(generator) + values_of(critic)
+
+
+@pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
+def test_several_models_and_optimizers_match_ddp(method):
+    expected, _ = drop_in.run_with_gloo(gan, 2, steps=10)
+    for values in drop_in.run(gan, settings={"method": method}, steps=10):
+        assert values == pytest.approx(expected, abs=1e-5)
+
+
+def sharded(shape, is_wide):
+    from torch.distributed.fsdp import fully_shard
+
+    model = wide_model() if is_wide else make_model()
+    mesh = init_device_mesh("cpu", tuple(shape), mesh_dim_names=("replicate", "shard"))
+    for module in (model[0], model):
+        fully_shard(module, mesh=mesh)
+    if is_wide:
+        train(model, adam(model.parameters()), range(60))
+        return summary(model)
+    train(model, make_optimizer(model), range(5))
+    return values_of(model)
+
+
+@pytest.mark.fsdp
+@pytest.mark.parametrize("shape", [(2, 2), (4, 1)])
+def test_fsdp_replicates_across_sites(shape):
+    expected, *_ = drop_in.run_with_gloo(sharded, 4, shape=shape, is_wide=False)
+    for values in drop_in.run(sharded, (2, 2), PARALLEL, shape=shape, is_wide=False):
+        assert values == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.fsdp
+def test_auto_trains_a_sharded_model():
+    check_one_model(drop_in.run(sharded, (2, 2), SLOW, shape=(2, 2), is_wide=True))
+
+
+def paper_loop(steps):
+    model = DistributedDataParallel(make_model())
+    optimizer = papers.sgd(model, lr=0.1, momentum=0.9)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=7)
+    for step in range(steps):
+        optimizer.zero_grad()
+        scaler.scale(loss_of(model, step)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return values_of(model)
+
+
+PAPERS = {
+    "gossip-pga": functools.partial(papers.gossip_pga, period=6),
+    'topology = "one_peer"\nschedule = "aga(initial_period=4, warmup=10)"': functools.partial(
+        papers.gossip_aga, initial_period=4, warmup=10
+    ),
+    "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
+    "adpsgd": functools.partial(papers.adpsgd, initial_period=4, sampling_steps=15),
+    'gradients = "two_means"\nschedule = "never"': papers.a2sgd,
+}
+
+
+@pytest.mark.parametrize("method", PAPERS, ids=["pga", "aga", "lupa", "adpsgd", "a2sgd"])
+def test_the_methods_of_the_papers_match_their_references(method):
+    steps = 60
+    workers = papers.Workers(
+        make_model(), 4, lambda rank, step: batch(step, rank), lambda _: 0.1, momentum=0.9
+    )
+    PAPERS[method](workers, steps)
+    settings = {"method": method, "steps": steps if method == "adpsgd" else None}
+    actual = drop_in.run(paper_loop, (1, 1, 1, 1), settings, steps=steps)
+    torch.testing.assert_close(torch.tensor(actual), workers.x, atol=1e-4, rtol=0)
+
+
+def overflow_on_one_site(is_fused):
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters(), fused=is_fused)
+    scaler = torch.amp.GradScaler("cpu", init_scale=256)
+    for step in range(60):
+        optimizer.zero_grad()
+        loss = loss_of(lambda inputs: model(inputs).half().float(), step)
+        scaler.scale(loss * (1e6 if dist.get_rank() == 1 and step in (0, 20) else 1)).backward()
+        time.sleep(0.02)
+        scaler.step(optimizer)
+        scaler.update()
+        dist.all_reduce(loss)
+    assert scaler.get_scale() == [256, 64][dist.get_rank()]
+    return summary(model)
+
+
+@pytest.mark.parametrize("is_fused", [False, True][: 1 + (torch.__version__ >= "2.4")])
+def test_a_float16_overflow_on_one_site_keeps_the_sites_in_step(is_fused):
+    check_one_model(drop_in.run(overflow_on_one_site, settings=SLOW, is_fused=is_fused))
+
+
+def variation(case):
+    module = wide_model()
+    model = DistributedDataParallel(module)
+    optimizer = adam(model.parameters())
+    if case == "compile":
+        model = torch.compile(model, backend="aot_eager")
+    elif case == "hook":
+        model.register_comm_hook(None, fp16_compress_hook)
+    elif case == "unfreeze":
+        optimizer = adam(module[2:].parameters())
+    train(model, optimizer, range(20))
+    if case == "unfreeze":
+        optimizer = adam(model.parameters())
+    elif case == "new model":
+        model = DistributedDataParallel(wide_model())
+        model = DistributedDataParallel(model.module)
+        optimizer = adam(model.parameters())
+    elif case == "evaluation" and dist.get_rank() == 0:
+        trained = copy.deepcopy(module.state_dict())
+        module.load_state_dict(wide_model(seed=5).state_dict())
+        time.sleep(12)  # longer than any timeout for heartbeats
+        torch.save(module, io.BytesIO())
+        module.load_state_dict(trained)
+    train(model, optimizer, range(20, 70))
+    assert len(parts()) == 1 + (case == "unfreeze")
+    return summary(model)
+
+
+@pytest.mark.parametrize("case", ["compile", "hook", "unfreeze", "new model", "evaluation"])
+def test_auto_trains_one_model(case):
+    nodes = (2, 1) if case in ("hook", "evaluation") else (1, 1)
+    check_one_model(drop_in.run(variation, nodes, SLOW, case=case))
+
+
+def return_to_checkpoint():
+    model = DistributedDataParallel(wide_model())
+    train(model, adam(model.parameters()), range(20))
+    model.module.load_state_dict(wide_model().state_dict())
+    train(model, torch.optim.SGD(model.parameters(), 0), range(5))
+    return values_of(model) == values_of(wide_model())
+
+
+def test_loaded_weights_replace_the_shared_model():
+    assert drop_in.run(return_to_checkpoint, settings=SLOW) == [True, True]
+
+
+def speed_up():
+    """Take steps that are at first much longer than an all-reduce, and then much shorter."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    for step in range(2):
+        time.sleep(5)
+        train(model, optimizer, [step])
+    synchronous = hash(tuple(values_of(model)))
+    train(model, optimizer, range(2, 70))
+    return synchronous, summary(model)
+
+
+def test_auto_averages_gradients_until_the_link_is_too_slow():
+    synchronous, summaries = zip(*drop_in.run(speed_up, settings={"mbit": 12}))
+    assert synchronous[0] == synchronous[1]
+    check_one_model(summaries)
+
+
+def train_in_epochs(case):
+    """Make decisions from a metric that stops improving earlier on the second site."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
+    for epoch in range(8):
+        train(model, optimizer, range(6))
+        metric = torch.tensor(max(5.0 - epoch, 1 + 3 * dist.get_rank()))
+        if case == "agreed stop":
+            dist.all_reduce(metric, dist.ReduceOp.MAX)
+        has_stalled = metric > 5 - epoch
+        if case == "plateau":
+            scheduler.step(metric)
+        elif has_stalled and case == "lr":
+            optimizer.param_groups[0]["lr"] /= 2
+        elif has_stalled and case == "barrier":
+            dist.barrier()
+        elif has_stalled:
+            break
+    return epoch, optimizer.param_groups[0]["lr"]
+
+
+@pytest.mark.parametrize(
+    ("case", "result"), [("plateau", [7, 0.0002]), ("agreed stop", [2, 0.002])]
+)
+def test_sites_make_the_same_decisions(case, result):
+    assert drop_in.run(train_in_epochs, settings=SLOW, case=case) == [result, result]
+
+
+@pytest.mark.parametrize(
+    ("case", "method", "message"),
+    [
+        ("stop", "auto", "has reached the end of the script"),
+        ("stop", "parallel", "has reached the end of the script"),
+        ("barrier", "diloco", "has reached barrier at drop_in_training_test.py"),
+        ("lr", "auto", "learning rates"),
+    ],
+)
+def test_different_decisions_are_an_error_with_a_remedy(case, method, message):
+    settings = SLOW if method == "auto" else {"method": method}
+    for rank in drop_in.attempt(train_in_epochs, settings=settings, case=case):
+        assert message in rank["error"]
+        assert "all-reduce or broadcast" in rank["error"]
+
+
+def unsupported(case):
+    module = make_model()
+    optimizer = make_optimizer(module)
+    if case == "fsdp":
+        from torch.distributed._composable.fsdp import fully_shard
+
+        fully_shard(module)
+    elif case == "zero":
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        ZeroRedundancyOptimizer(module.parameters(), torch.optim.Adam)
+    elif case == "site":
+        tacit.torch.Site(module, optimizer, batch_size=8)
+    elif case == "shapes":
+        module = nn.Linear(10, 3 + dist.get_rank())
+    elif case == "resume" and dist.get_rank() == 0:
+        optimizer.state[module[0].bias]["momentum_buffer"] = torch.zeros(16)
+    model = module if case == "no ddp" else DistributedDataParallel(module)
+    for step in range(2):
+        loss_of(model, step).backward()
+        if case == "manual":
+            module[0].bias.data -= module[0].bias.grad
+        else:
+            optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("fsdp", "fully_shard would shard across sites"),
+        ("zero", "ZeroRedundancyOptimizer would shard across sites"),
+        ("site", "synchronizes its sites already"),
+        ("shapes", "other shapes"),
+        ("resume", "--share"),
+        ("no ddp", "no model is wrapped"),
+        ("manual", "without passing them to a torch.optim.Optimizer"),
+        ("adpsgd", "pass --steps"),
+    ],
+)
+def test_what_would_train_wrongly_fails_at_the_start(case, message):
+    settings = {"method": case} if case == "adpsgd" else {}
+    for rank in drop_in.attempt(unsupported, settings=settings, case=case):
+        assert message in rank["error"]
+
+
+def questionable(case):
+    module = make_model()
+    if case == "load" and dist.get_rank() == 0:
+        module.load_state_dict(make_model(seed=2).state_dict())
+    model = DistributedDataParallel(module)
+    optimizer = make_optimizer(model, "plain")
+    for step in range(130):
+        optimizer.zero_grad()
+        (loss_of(model, step) * (-0.1 if case == "far" and dist.get_rank() else 1)).backward()
+        optimizer.step()
+        for _ in range(6 if case == "many" else 1):
+            dist.all_reduce(torch.ones(10_000 if case == "large" else 1))
+    model.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("many", "makes 6 collective calls"),
+        ("large", "with 0.04 MB per step"),
+        ("far", "far from the mean"),
+        ("load", "has loaded weights that other sites lack"),
+    ],
+)
+def test_warns_once(case, message):
+    first, _ = drop_in.attempt(
+        questionable, settings={"method": 'schedule = "every(500)"'}, case=case
+    )
+    assert "error" not in first
+    (warning,) = first["warnings"]
+    assert message in warning

@@ -44,6 +44,7 @@ nav:
   - Overview: index.md
   - Getting started: getting-started.md
   - Guides:
+      - Running a DDP script: guides/ddp.md
       - Training with PyTorch: guides/pytorch.md
       - Choosing a method: guides/choosing-a-method.md
       - Multiple machines: guides/multi-node.md
@@ -66,6 +67,7 @@ nav:
       - Benchmarks: results/benchmarks.md
       - Paper reproductions: results/papers.md
   - Reference:
+      - DDP jobs: reference/ddp.md
       - Python API: reference/python.md
       - Site behavior: reference/sites.md
       - C and C++ API: reference/c.md

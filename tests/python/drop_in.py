@@ -8,6 +8,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import time
 import traceback
 
@@ -20,7 +21,6 @@ from tacit.torch._drop_in._rank import run_in_job
 from tacit.torch._drop_in._settings import Invitation, Node, Settings
 from training import recorded_warnings
 
-SCRIPTS = pathlib.Path(__file__).with_name("ddp_scripts")
 EXAMPLE = pathlib.Path(__file__).parents[2] / "examples" / "plain_ddp.py"
 SLOW = {"mbit": 1}  # so that `auto` sends sparse updates of the models in these tests
 
@@ -94,7 +94,12 @@ class Machine:
                 cwd=directory,
                 stdout=log,
                 stderr=log,
-                env={**os.environ, "OMP_NUM_THREADS": "1", **variables},
+                env={
+                    **os.environ,
+                    "OMP_NUM_THREADS": "1",
+                    "TACIT_PYTHON": sys.executable,
+                    **variables,
+                },
             )
 
     def __enter__(self):

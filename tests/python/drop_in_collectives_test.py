@@ -34,7 +34,7 @@ json_values = strategies.recursive(
 
 
 def random_collective(choices, ranks, group):
-    """Return its name and its outputs. All values are small integers, so the order is irrelevant."""
+    """Return its name and its outputs. Small integers make the order of a sum irrelevant."""
     name, dtype, shape, root = map(choices.choice, (OPERATIONS, DTYPES, SHAPES, ranks))
     ops = ["SUM", "PRODUCT", "MIN", "MAX", *(["BAND", "BOR", "BXOR"] * (dtype == torch.int64))]
     op = getattr(dist.ReduceOp, choices.choice(ops))

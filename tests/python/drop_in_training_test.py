@@ -24,10 +24,18 @@ from training import batch, loss_of, make_model, make_optimizer, values_of
 PARALLEL = {"method": "parallel"}
 
 
+class FirstLayer(nn.Linear):
+    """Only the last rank has gradients for its last column, so other sites must receive those."""
+
+    def forward(self, inputs):
+        is_last = dist.get_rank() == dist.get_world_size() - 1
+        return super().forward(torch.cat([inputs[:, :9], inputs[:, :1] * is_last], 1))
+
+
 def wide_model(seed=1):
     """Return a model whose gradients would take seconds on a `SLOW` link."""
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
+    return nn.Sequential(FirstLayer(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
 
 
 def adam(parameters, **options):
@@ -47,20 +55,23 @@ def parts():
 
 
 def summary(model):
-    """Return the validation loss, the movement of some weights, and the plans."""
+    """Return the validation loss, the movement of that last column, and the plans."""
     model = getattr(model, "module", model)
     moved = torch.tensor(values_of(model)) - torch.tensor(values_of(wide_model()))
     plans = [part.describe_plan() for part in parts() if dist.get_rank() == 0]
     with torch.no_grad():
-        return float(loss_of(model, 9999, rank_of_data=0, size=512)), moved[::50].tolist(), plans
+        return (
+            float(loss_of(model, 9999, rank_of_data=0, size=512)),
+            moved[9:2560:10].tolist(),
+            plans,
+        )
 
 
 def check_one_model(summaries):
-    """Sites that trained alone would be further apart than 0.8 of their movement."""
     losses, moved, plans = zip(*summaries)
     first, *_, last = torch.tensor(moved)
     assert max(losses) < 0.4
-    assert (first - last).norm() < 0.35 * first.norm()
+    assert (first - last).norm() < 0.7 * last.norm(), "the sites are far apart"
     assert all("bits per parameter" in plan for plan in plans[0])
 
 
@@ -174,7 +185,7 @@ def paper_loop(steps):
 
 PAPERS = {
     "gossip-pga": functools.partial(papers.gossip_pga, period=6),
-    'topology = "one_peer"\nschedule = "aga(initial_period=4, warmup=10)"': functools.partial(
+    'topology = "one_peer"\nschedule = "aga(warmup=10, loss=batch)"': functools.partial(
         papers.gossip_aga, initial_period=4, warmup=10
     ),
     "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
@@ -190,7 +201,10 @@ def test_the_methods_of_the_papers_match_their_references(method):
         make_model(), 4, lambda rank, step: batch(step, rank), lambda _: 0.1, momentum=0.9
     )
     PAPERS[method](workers, steps)
-    settings = {"method": method, "steps": steps if method == "adpsgd" else None}
+    settings = {"method": method}
+    if method == "adpsgd":
+        settings["steps"] = steps
+        workers.average(steps)  # the last step is known
     actual = drop_in.run(paper_loop, (1, 1, 1, 1), settings, steps=steps)
     torch.testing.assert_close(torch.tensor(actual), workers.x, atol=1e-4, rtol=0)
 
@@ -250,6 +264,12 @@ def test_auto_trains_one_model(case):
     check_one_model(drop_in.run(variation, nodes, SLOW, case=case))
 
 
+def test_the_check_notices_sites_that_train_alone():
+    summaries = drop_in.run(variation, settings={"method": 'schedule = "every(500)"'}, case="")
+    with pytest.raises(AssertionError, match="far apart"):
+        check_one_model(summaries)
+
+
 def return_to_checkpoint():
     model = DistributedDataParallel(wide_model())
     train(model, adam(model.parameters()), range(20))
@@ -287,7 +307,7 @@ def train_in_epochs(case):
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
     for epoch in range(8):
         train(model, optimizer, range(6))
-        metric = torch.tensor(max(5.0 - epoch, 1 + 3 * dist.get_rank()))
+        metric = torch.tensor(max(5.0 - epoch, 1.0 + 3 * dist.get_rank()))
         if case == "agreed stop":
             dist.all_reduce(metric, dist.ReduceOp.MAX)
         has_stalled = metric > 5 - epoch

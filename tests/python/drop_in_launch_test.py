@@ -1,0 +1,193 @@
+"""Tests the launchers of unmodified DDP scripts."""
+
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+import torch
+
+import drop_in
+from drop_in import EXAMPLE, Machine, free_port
+from job import PROGRAM
+
+ROOT = EXAMPLE.parents[1]
+LAUNCH = [PROGRAM, "launch"]
+RESTARTS = ["--max-restarts=1", "--share=saved.pt"]
+
+
+def local_job():
+    return ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+
+
+def losses_of(output):
+    return {int(n): float(loss) for n, loss in re.findall(r"epoch (\d+): test loss (\S+)", output)}
+
+
+def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
+    script = [EXAMPLE, "--checkpoint=saved.pt", "--samples=3200", "--epochs=4"]
+    with Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, "--mbit=2", *script) as first:
+        secret, _, address = first.invitation().partition("@")
+        with Machine(tmp_path / "c", *LAUNCH, f"--join={64 * '1'}@{address}", *script) as stranger:
+            assert "has refused this machine" in stranger.finish(1)
+        (tmp_path / "invitation").write_text(first.invitation())
+        with Machine(tmp_path / "b", *LAUNCH, "--join", "../invitation", *script) as second:
+            first.wait_for("epoch 0")
+            for pid in (first.process.pid, second.process.pid, *first.ranks(), *second.ranks()):
+                assert secret not in pathlib.Path(f"/proc/{pid}/cmdline").read_text()
+            os.kill(second.ranks()[0], signal.SIGKILL)
+            assert "copying saved.pt" in second.finish()
+        output = first.finish()
+    assert re.search("rank 1 on .* has exited", output)
+    assert "copying the weights" not in output
+    assert re.findall(r"epoch (\d):", output) == list("0123")
+    assert losses_of(output)[3] < 2
+    saved = torch.load(tmp_path / "a/saved.pt")
+    assert saved["optimizer"]["state"][0]["step"] == 100
+
+
+def shared_files():
+    return {str(path): path.read_text() for path in pathlib.Path().rglob("*") if path.is_file()}
+
+
+def share_from_own_directory():
+    rank = os.environ["RANK"]
+    own = {"0": {"a": "new", "b/c": 5_000_000 * "c", "empty": ""}, "1": {"a": "old", "own": "1"}}
+    os.mkdir(rank)
+    os.chdir(rank)
+    for name, text in own.get(rank, {}).items():
+        path = pathlib.Path("out", name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    settings = {"share": ["out", "missing"]}
+    return drop_in.run_rank("drop_in_launch_test.shared_files", (1, 1, 1), settings, {})["result"]
+
+
+def test_share_replaces_only_the_files_of_the_first_machine():
+    first, second, third = drop_in.job.run("drop_in_launch_test.share_from_own_directory", 3)
+    assert first["out/a"] == "new"
+    assert [second == first | {"out/own": "1"}, third == first] == [True, True]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--nnodes=2:4", EXAMPLE], "--nnodes must be one number"),
+        (["--nnodes", "2", "--method", "gosip", EXAMPLE], "gossip"),
+        (["--nnodes=2", "missing.py"], "missing.py does not exist"),
+        (["--join", "host", EXAMPLE], "the invitation must be"),
+        (["--join", "host:1", EXAMPLE], "need a shared secret"),
+    ],
+)
+def test_a_mistake_gets_one_line(tmp_path, arguments, message):
+    with Machine(tmp_path, *LAUNCH, *arguments) as machine:
+        (line,) = machine.finish(1).splitlines()
+    assert message in line
+
+
+@pytest.mark.full
+def test_torchrun_starts_sites(tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *local_job()]
+    script = ["-m", "tacit.run", "--method=gossip-pga", EXAMPLE, "--samples=640"]
+    variables = {"TACIT_SECRET": 64 * "a", "TACIT_PORT": str(free_port())}
+    with (
+        Machine(tmp_path / "a", *torchrun, "--node-rank=0", *script, **variables) as first,
+        Machine(tmp_path / "b", *torchrun, "--node-rank=1", *script, **variables) as second,
+    ):
+        assert "this is site 1 of 2" in second.finish()
+        assert "tacit: 15 steps" in first.finish()
+
+
+@pytest.mark.full
+def test_the_trial_of_the_readme_reaches_the_loss_of_ddp(tmp_path):
+    command = re.search(r"^tacit (trial .*examples.*)", (ROOT / "README.md").read_text(), re.M)[1]
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    with Machine(tmp_path, PROGRAM, *command.split()) as trial:
+        assert re.search(r"tacit, 2 Mbit/s +300 ", trial.finish())
+    ddp, own = (
+        losses_of((tmp_path / f"trial/{n}/node0.log").read_text()) for n in ("ddp", "tacit")
+    )
+    assert own[2] < ddp[1]
+    assert (tmp_path / "trial/loss.svg").read_text().count("line2d") > 6
+
+
+def capture(interface):
+    """Collect the ports that accept a connection, and the bytes of all TCP segments."""
+    ports = set()
+    data = bytearray()
+    all_protocols, tcp, syn_ack = 3, 6, 0x12
+
+    def read():
+        while True:
+            with contextlib.suppress(OSError):
+                packet = tap.recv(1 << 17)
+                if packet[0] == 0x45 and packet[9] == tcp:
+                    data.extend(packet)
+                    if packet[33] & syn_ack == syn_ack:
+                        ports.update(struct.unpack_from("!H", packet, 20))
+
+    tap = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+    tap.bind((interface, all_protocols))
+    threading.Thread(target=read, daemon=True).start()
+    return ports, data
+
+
+def train_behind_firewalls(directory):
+    """Run within scripts/hosts."""
+    sys.path.append(str(ROOT / "tests/hosts"))
+    import firewalls
+
+    def start(host, *options):
+        script = [EXAMPLE, "--checkpoint=saved.pt", "--samples=3200", "--epochs=5"]
+        command = ["on-host", host, *LAUNCH, *options, *script]
+        return stack.enter_context(Machine(directory / str(host), *command))
+
+    for host in (2, 3):
+        firewalls.refuse_inbound(host)
+    with contextlib.ExitStack() as stack:
+        ports, data = capture("port1")
+        first = start(1, "--nnodes=3", "--nproc-per-node=2", *RESTARTS)
+        second, third = (start(host, "--join", first.invitation()) for host in (2, 3))
+        first.wait_for("epoch 0")
+        listeners = re.findall(r"LISTEN +\d+ +\d+ +(\S+)", firewalls.run(1, "ss", "-ltn"))
+        assert [one for one in listeners if not one.startswith("127.")] == ["*:29600"]
+        subprocess.run(["link", "2", "down"], check=True)
+        time.sleep(30)
+        subprocess.run(["link", "2", "up"], check=True)
+        first.wait_for("epoch 2")
+        assert first.output.count("this is site 0 of 3, with 2 of the job's 6 ranks") == 1
+        third.kill()
+        third = start(3, "--join", first.invitation())
+        assert all("copying saved.pt" in machine.finish() for machine in (second, third))
+        output = first.finish()
+    assert "forwards the traffic between host2, host3" in output
+    assert re.findall(r"epoch (\d):", output) == list("01234")
+    assert losses_of(output)[4] < 2
+    assert ports == {29600}
+    assert len(data) > 1e6
+    for text in (first.invitation()[:64], "saved.pt", "optimizer", "default_pg", "host2", '"meet"'):
+        assert text.encode() not in data
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not shutil.which("nft"), reason="nft not found")
+def test_three_sites_with_one_port_survive_an_outage_and_a_kill(tmp_path):
+    hosts = [ROOT / "scripts/hosts", "-n", "3", "--rate=5mbit", "--burst=3000", "--"]
+    code = subprocess.run([*hosts, sys.executable, "-B", __file__, tmp_path]).returncode
+    if code == 77:
+        pytest.skip("network namespaces are unavailable")
+    assert code == 0
+
+
+if __name__ == "__main__":
+    train_behind_firewalls(pathlib.Path(sys.argv[1]))

@@ -100,10 +100,12 @@ class AutoState final : public ScheduleState {
     // Rounds of the previous plan must not count as a successful trial of a higher rate.
     if (active_plan() != plan_) estimate_.postpone_increase();
     const bool is_faster = !shares_link && estimate_.observe(s_per_byte);
-    step_s_.add(times.step_s);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
     const bool is_first = codec_s_.min() == 0;
     is_first ? codec_s_.fill(codec_s) : codec_s_.add(codec_s);
+    // The probe may have followed the first of several backward passes.
+    is_first ? step_s_.fill(times.step_s) : step_s_.add(times.step_s);
+    if (is_first) link_.step_s = times.step_s;
     link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();

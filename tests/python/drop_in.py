@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 import traceback
+import warnings
 
 import torch
 import torch.distributed as dist
@@ -74,12 +75,13 @@ def run_rank(script, nodes, settings, arguments):
     first = Invitation("127.0.0.1", int(os.environ["MASTER_PORT"]), 64 * "a")
     node = Node(str(index), index, first, Settings(len(nodes), **settings), first.port)
     outcome = {}
-    with recorded_warnings() as warnings:
+    with recorded_warnings() as messages:
+        warnings.showwarning = lambda *_: None  # only tacit's count
         try:
             run_in_job(Network(node), lambda: outcome.update(result=call(script, arguments)))
         except Exception as error:
             outcome.update(error=str(error), traceback=traceback.format_exc())
-    return outcome | {"warnings": [text for text in warnings if "site" in text or "rank" in text]}
+    return outcome | {"warnings": messages}
 
 
 class Machine:

@@ -144,6 +144,44 @@ def test_several_models_and_optimizers_match_ddp(method):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
+def unusual_passes():
+    """Train a copy with a teacher's pass, perturbed weights as in SAM, and a saliency map."""
+    model = copy.deepcopy(DistributedDataParallel(make_model()))
+    optimizer = make_optimizer(model, "plain")
+    for step in range(4):
+        for perturbation in (0.1, -0.1):
+            optimizer.zero_grad()
+            loss = loss_of(model, step)
+            with torch.no_grad():
+                loss_of(model, step)
+            loss.backward()
+            model.module[0].bias.data += perturbation
+        optimizer.step()
+        if dist.get_rank() == 0:
+            loss_of(model.module, step).backward()
+    return values_of(model)
+
+
+@pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
+def test_unusual_passes_match_ddp(method):
+    expected, _ = drop_in.run_with_gloo(unusual_passes, 2)
+    for values in drop_in.run(unusual_passes, settings={"method": method}):
+        assert values == pytest.approx(expected, abs=1e-5)
+
+
+def distributed_checkpoint():
+    from torch.distributed import checkpoint
+
+    model = make_model(seed=dist.get_rank())
+    checkpoint.async_save(model.state_dict(), checkpoint_id="saved").result()
+    checkpoint.load(model.state_dict(), checkpoint_id="saved")
+    return values_of(model)
+
+
+def test_a_distributed_checkpoint_has_the_tensors_of_the_first_site():
+    assert drop_in.run(distributed_checkpoint) == 2 * [values_of(make_model(seed=0))]
+
+
 def sharded(shape, is_wide):
     from torch.distributed.fsdp import fully_shard
 
@@ -347,7 +385,7 @@ def test_different_decisions_are_an_error_with_a_remedy(case, method, message):
 
 def unsupported(case):
     module = make_model()
-    optimizer = make_optimizer(module)
+    optimizer = None if case == "manual" else make_optimizer(module)
     if case == "fsdp":
         from torch.distributed._composable.fsdp import fully_shard
 
@@ -363,8 +401,8 @@ def unsupported(case):
     elif case == "resume" and dist.get_rank() == 0:
         optimizer.state[module[0].bias]["momentum_buffer"] = torch.zeros(16)
     model = module if case == "no ddp" else DistributedDataParallel(module)
-    for step in range(2):
-        loss_of(model, step).backward()
+    for step in range(20):
+        loss_of(module if case == "bypass" else model, step).backward()
         if case == "manual":
             module[0].bias.data -= module[0].bias.grad
         else:
@@ -374,12 +412,13 @@ def unsupported(case):
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("fsdp", "fully_shard would shard across sites"),
-        ("zero", "ZeroRedundancyOptimizer would shard across sites"),
+        ("fsdp", "fully_shard is not supported, because sharding across sites"),
+        ("zero", "ZeroRedundancyOptimizer is not supported"),
         ("site", "synchronizes its sites already"),
         ("shapes", "other shapes"),
         ("resume", "--share"),
-        ("no ddp", "no model is wrapped"),
+        ("no ddp", "no optimizer gets gradients through"),
+        ("bypass", "no optimizer gets gradients through"),
         ("manual", "without passing them to a torch.optim.Optimizer"),
         ("adpsgd", "pass --steps"),
     ],
@@ -392,14 +431,16 @@ def test_what_would_train_wrongly_fails_at_the_start(case, message):
 
 def questionable(case):
     module = make_model()
+    module.register_buffer("codebook", torch.zeros(1))
     if case == "load" and dist.get_rank() == 0:
-        module.load_state_dict(make_model(seed=2).state_dict())
+        module[0].load_state_dict(make_model(seed=2)[0].state_dict())
     model = DistributedDataParallel(module)
     optimizer = make_optimizer(model, "plain")
     for step in range(130):
         optimizer.zero_grad()
         (loss_of(model, step) * (-0.1 if case == "far" and dist.get_rank() else 1)).backward()
         optimizer.step()
+        module.codebook += case == "buffers"
         for _ in range(6 if case == "many" else 1):
             dist.all_reduce(torch.ones(10_000 if case == "large" else 1))
     model.state_dict()
@@ -410,6 +451,7 @@ def questionable(case):
     [
         ("many", "makes 6 collective calls"),
         ("large", "with 0.04 MB per step"),
+        ("buffers", "each site keeps its own"),
         ("far", "far from the mean"),
         ("load", "has loaded weights that other sites lack"),
     ],

@@ -30,6 +30,7 @@ class Comparison:
             if ranks[0] != network.rank
         }
         self._initial = self._sample()
+        self._buffers = replica.buffer_checksum()
         self._sent: tuple[list[float], torch.Tensor] | None = None
         self._distance = 0.0
         self._limit = _FAR
@@ -38,6 +39,11 @@ class Comparison:
         """Now and then, read the previous reports and send the next."""
         if step % _INTERVAL:
             return
+        if step == _INTERVAL and self._replica.buffer_checksum() != self._buffers:
+            warn(
+                "the model's buffers change in training, and each site keeps its own. If they hold "
+                "learned values, such as a codebook, broadcast them every few hundred steps"
+            )
         self._compare(step - _INTERVAL)
         lrs = learning_rates(self._replica.optimizers[0])
         samples = self._sample()
@@ -72,7 +78,8 @@ class Comparison:
                     f"in step {step}, this site had the learning rates {lrs}, but "
                     f"{self._collectives.network.name(peer)} had {other_lrs}. Pass the same "
                     "arguments on all machines. Weights differ slightly between sites, so "
-                    "all-reduce or broadcast any value that the schedule depends on"
+                    "all-reduce or broadcast any value that the schedule depends on. With "
+                    "GradScaler, step the scheduler even after an overflow"
                 )
             samples.append(torch.empty_like(own))
             unpack(payload, samples[-1:])

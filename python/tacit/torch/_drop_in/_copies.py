@@ -4,9 +4,9 @@ import functools
 import hashlib
 import os
 import pathlib
-import shutil
 import time
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 
@@ -18,6 +18,14 @@ from ._group import pack, unpack
 
 _PIECE_BYTES = 1 << 22
 _PROGRESS_S = 10
+
+
+class _File(NamedTuple):
+    modified_ns: int  # scripts often resume from the newest file
+    name: str
+    size: int
+    mode: int
+    digest: str
 
 
 class _Meter:
@@ -84,25 +92,24 @@ def copy_files(collectives: Collectives) -> None:
 
 def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int]) -> None:
     rank = collectives.network.rank
-    paths = [root, *sorted(root.rglob("*"))] if rank == 0 else []
-    own = {str(path): _hash_file(path) for path in paths if path.is_file()}
-    hashes = collectives.gather("the list of shared files", own, leaders)[0]
-    own = own or {name: _hash_file(pathlib.Path(name)) for name in hashes}
-    lacking = [name for name in hashes if own[name] != hashes[name]]
-    wanted = collectives.gather("the list of missing files", lacking, leaders)
-    sizes = {name: hashes[name][0] for names in wanted for name in names}
-    meter = _Meter(collectives, str(root), sum(sizes.values()))
-    for name, size in sizes.items():
-        ranks = [0, *(leader for leader, names in zip(leaders, wanted) if name in names)]
+    paths = [root, *root.rglob("*")] if rank == 0 else []
+    own = sorted(_describe_file(path) for path in paths if path.is_file())
+    listed = collectives.gather("the list of shared files", own, leaders)[0]
+    files = [_File(*fields) for fields in listed]
+    lacking = [file.name for file in files if rank > 0 and not _has_file(file)]
+    wanted = list(map(set, collectives.gather("the list of missing files", lacking, leaders)))
+    files = [file for file in files if any(file.name in names for names in wanted)]
+    meter = _Meter(collectives, str(root), sum(file.size for file in files))
+    for file in files:
+        ranks = [0, *(leader for leader, names in zip(leaders, wanted) if file.name in names)]
         if rank in ranks:
-            _copy_file(collectives, pathlib.Path(name), size, ranks, meter)
+            _copy_file(collectives, file, ranks, meter)
 
 
-def _copy_file(
-    collectives: Collectives, path: pathlib.Path, size: int, ranks: list[int], meter: _Meter
-) -> None:
+def _copy_file(collectives: Collectives, file: _File, ranks: list[int], meter: _Meter) -> None:
+    path = pathlib.Path(file.name)
     transfer = functools.partial(collectives.run, f"the copy of {path}", ranks=ranks)
-    pieces = range(0, size, _PIECE_BYTES)
+    pieces = range(0, file.size, _PIECE_BYTES)
     if collectives.network.rank == 0:
         with path.open("rb") as source:
             for _ in pieces:
@@ -110,23 +117,29 @@ def _copy_file(
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f".{path.name}.{collectives.network.rank}.partial")
+    partial.unlink(missing_ok=True)
     with partial.open("wb") as target:
+        partial.chmod(file.mode)
         for _ in pieces:
             meter.add(target.write(transfer()))
-    if path.exists():
-        shutil.copymode(path, partial)
-    os.replace(partial, path)
+    os.utime(partial, ns=(file.modified_ns, file.modified_ns))
+    partial.replace(path)
 
 
-def _hash_file(path: pathlib.Path) -> list[object]:
-    """Return the size and the hash, or nothing if the file does not exist."""
-    if not path.is_file():
-        return []
+def _describe_file(path: pathlib.Path) -> _File:
+    status = path.stat()
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while piece := file.read(_PIECE_BYTES):
             digest.update(piece)
-        return [file.tell(), digest.hexdigest()]
+    return _File(
+        status.st_mtime_ns, str(path), status.st_size, status.st_mode & 0o777, digest.hexdigest()
+    )
+
+
+def _has_file(file: _File) -> bool:
+    path = pathlib.Path(file.name)
+    return path.is_file() and _describe_file(path).digest == file.digest
 
 
 def _digest(value: object) -> str:

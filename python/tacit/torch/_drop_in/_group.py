@@ -2,12 +2,11 @@
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future
 
 from ..._errors import ConfigError
 from ._channel import Payload
@@ -31,6 +30,8 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
 
     They complete before they return, even with `async_op`.
     """
+
+    _device_types = [torch.device("cpu")]  # for objects and barriers; tensors may be anywhere
 
     def __init__(self, collectives: Collectives, usage: Usage, ranks: Sequence[int]) -> None:
         super().__init__(ranks.index(collectives.network.rank), len(ranks))
@@ -89,6 +90,13 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
             self.all_gather_single(output, input)
         return _finish(outputs, None)
 
+    def reduce_scatter_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        for output, input in zip(outputs, inputs):
+            self.reduce_scatter_single(output, input, opts)
+        return _finish(outputs, None)
+
     def send(self, *_: object) -> NoReturn:
         raise ConfigError(
             "send, recv and all_to_all are not supported in a process group that spans sites. "
@@ -106,6 +114,7 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     def getBackendName(self) -> str:
         return "tacit"
@@ -196,4 +205,4 @@ def _finish(outputs: list[Tensor], result: Payload | None) -> Any:
         unpack(result, outputs)
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(outputs)
-    return _create_work_from_future(future)
+    return cast(Any, torch._C._distributed_c10d)._create_work_from_future(future)

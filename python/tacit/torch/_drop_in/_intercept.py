@@ -4,14 +4,16 @@ PyTorch has a public hook only for optimizer steps, so other functions are wrapp
 """
 
 import contextlib
+import dataclasses
 import functools
 import importlib
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
@@ -40,6 +42,7 @@ def install(training: Training) -> None:
     _route_process_groups(training)
     _confine_ddp(training)
     _confine_fsdp(training)
+    _save_first_site()
     _follow_optimizers(training)
     observe_steps(training)
 
@@ -57,7 +60,6 @@ def observe_steps(observer: StepObserver) -> None:
         return result
 
     @_wraps(torch.autograd, "backward")
-    @_uncompiled
     def _(original: _Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
         nonlocal depth, scale
         if depth == 0:
@@ -122,11 +124,22 @@ def _confine_ddp(training: Training) -> None:
         mesh = arguments.get("device_mesh")
         group = arguments.get("process_group") if mesh is None else mesh.get_group()
         if group is not None and not isinstance(group, CrossSiteGroup):
-            return original(**arguments)
+            original(**arguments)
+            return
         if dist.get_world_size(group) != dist.get_world_size():
             raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
         original(**arguments | {"process_group": None, "device_mesh": None})
         training.add_wrapper(wrapper)
+
+    @_wraps(DistributedDataParallel, "__setstate__")
+    def _(original: _Function, wrapper: Any, state: Any) -> None:
+        original(wrapper, state)
+        training.add_copy(wrapper)
+
+    @_wraps(cast(Any, dist).Reducer, "prepare_for_backward")
+    def _(original: _Function, reducer: object, outputs: object) -> None:
+        original(reducer, outputs)
+        training.arm(reducer)
 
     @_wraps(DistributedDataParallel, "register_comm_hook")
     def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
@@ -170,6 +183,19 @@ def _confine_fsdp(training: Training) -> None:
     @_wraps(FullyShardedDataParallel, "__init__")
     def _(*args: Any, **kwargs: Any) -> None:
         _refuse_sharding("FullyShardedDataParallel")
+
+
+def _save_first_site() -> None:
+    """Keep a distributed checkpoint from mixing the sites' tensors, which it assumes are equal."""
+
+    @_wraps(DefaultSavePlanner, "create_global_plan")
+    def _(original: _Function, planner: Any, all_plans: list[Any]) -> Any:
+        writers: dict[object, int] = {}
+        plans = []
+        for rank, plan in enumerate(all_plans):
+            items = [item for item in plan.items if writers.setdefault(item.index, rank) == rank]
+            plans.append(dataclasses.replace(plan, items=items))
+        return original(planner, plans)
 
 
 def _follow_optimizers(training: Training) -> None:
@@ -219,7 +245,7 @@ def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs)
 
-        setattr(owner, name, wrapper)
+        setattr(owner, name, _uncompiled(wrapper))
 
     return replace
 
@@ -230,7 +256,8 @@ def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
 
 def _refuse_sharding(name: str) -> NoReturn:
     raise ConfigError(
-        f"{name} would shard across sites, and send the whole model between them in every step. "
+        f"this use of {name} is not supported, because sharding across sites would send the whole "
+        "model between them in every step. "
         "Use DistributedDataParallel with a plain optimizer, or fully_shard with a two-dimensional "
         "mesh that replicates across the sites and shards within each"
     )

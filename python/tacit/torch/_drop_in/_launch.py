@@ -73,7 +73,7 @@ def _launch(arguments: argparse.Namespace) -> None:
     if arguments.nnodes is not None:
         arguments.nnodes = _fixed_count(arguments.nnodes)
     if not arguments.join and arguments.nnodes in (None, 1):
-        settings = Settings(**given_settings(arguments) | {"nnodes": 1})
+        settings = Settings(1)._replace(**given_settings(arguments))
         _print("without --nnodes or --join, this is an ordinary DDP job on one machine")
         return _run_agent(arguments, settings)
     command = ["-m"] if arguments.module else []

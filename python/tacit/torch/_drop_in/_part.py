@@ -81,6 +81,7 @@ class Part:
         self._collectives.clock += 1
         if self.stage == Stage.AVERAGED:  # the script accumulates, or has skipped its step
             self._driver.after_step()
+            self._collectives.clock += 1
         flags = self._driver.before_step(self._take_loss())
         if flags is None or StepFlag.GRADIENT_EXCLUDED in flags:
             for gradient in self.replica.gradients().values():

@@ -23,14 +23,15 @@ from ._copies import copy_weights
 from ._part import Part, Stage
 
 _MAX_PARTS = 16
+_MAX_PASSES_PER_STEP = 256
 _SHARE_HINT = (
     "The machines share no files, so pass --share with the checkpoint's file or directory, which "
     "copies it from the first machine"
 )
 _NOT_ATTACHED = (
-    "no model is wrapped in DistributedDataParallel or fully_shard across all ranks, so tacit "
-    "cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate needs "
-    "ACCELERATE_USE_CPU=1. For DeepSpeed or a hand-written all-reduce, use tacit.torch.Site"
+    "no optimizer gets gradients through DistributedDataParallel or fully_shard across all ranks, "
+    "so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate "
+    "needs ACCELERATE_USE_CPU=1. For DeepSpeed or a hand-written all-reduce, use tacit.torch.Site"
 )
 
 
@@ -40,26 +41,31 @@ class _Model:
     def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._wrapper = None if wrapper is None else weakref.ref(wrapper)
         self._versions: list[object] = []
+        self._is_armed = False  # DDP will average the next gradients
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
-
-    @property
-    def is_reduced(self) -> bool:
-        """Whether new gradients are the site's mean, unlike those within `no_sync`."""
-        wrapper = self._wrapper and self._wrapper()
-        return wrapper is None or wrapper.require_forward_param_sync
+        self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
 
     @property
     def is_abandoned(self) -> bool:
         return self._wrapper is not None and self._wrapper() is None
 
+    def arm(self, reducer: object) -> None:
+        if self._wrapper is not None and getattr(self._wrapper(), "reducer", None) is reducer:
+            self._is_armed = True
+
     def before_backward(self) -> None:
         self._versions = self._gradient_versions()
 
-    def has_new_gradients(self, module: Module) -> bool:
+    def after_backward(self, module: Module) -> bool:
+        """Return whether the module has new gradients."""
         if not self.parameters:  # FSDP replaces them until its first pass
             _shards.reshard(module)
             self.parameters = {id(p): p for p in module.parameters()}
-        return not self.is_abandoned and self._gradient_versions() != self._versions
+        if self.is_abandoned or self._gradient_versions() == self._versions:
+            return False
+        self.is_reduced = self._is_armed or self._wrapper is None
+        self._is_armed = False
+        return True
 
     def _gradient_versions(self) -> list[object]:
         gradients = (p.grad for p in self.parameters.values())
@@ -77,11 +83,11 @@ class Training:
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._parts: list[Part] = []
         self._unattached: dict[int, int] = {}  # the checksums of parameters with gradients
-        self._wrapped_models = 0
+        self._unattached_steps = 0
         self._backward_passes = 0
         self._loads = 0
         self._step_begin_s = time.monotonic()
-        self._first_step: tuple[float, float] = 0, 0  # the time and the waits, at its end
+        self._first_step = 0.0, 0.0  # the time and the waits, at its end
         self._last_step = self._first_step
 
     @property
@@ -89,7 +95,7 @@ class Training:
         """Those of this site. The first use after `init_process_group` is collective."""
         world = dist.distributed_c10d._get_default_group()
         if world not in self._ranks:
-            self._ranks[world] = Ranks(self.collectives.network.sites)
+            self._ranks[world] = Ranks(self.collectives.network.sites, self.collectives.timeout_s)
         return self._ranks[world]
 
     def add_wrapper(self, wrapper: Any) -> None:
@@ -108,6 +114,10 @@ class Training:
             self._check_loads()
         self._add_model(module, _Model(wrapper, parameters))
 
+    def add_copy(self, wrapper: Any) -> None:
+        """Add a copy of a wrapper. Any rank may call this alone, as for a moving average."""
+        self._add_model(wrapper.module, _Model(wrapper, wrapper.parameters()))
+
     def add_sharded(self, module: Module) -> None:
         """Add a module that is sharded within its site, in place of its submodules."""
         for child in module.modules():
@@ -118,13 +128,18 @@ class Training:
         self._optimizers = [one for one in self._optimizers if one() is not None]
         self._optimizers.append(weakref.ref(optimizer))
 
+    def arm(self, reducer: object) -> None:
+        """Note that a reducer of DDP expects a backward pass."""
+        for model in self._models.values():
+            model.arm(reducer)
+
     def before_backward(self) -> None:
         for model in self._models.values():
             model.before_backward()
 
     def after_backward(self, loss: torch.Tensor | None) -> None:
         self._backward_passes += 1
-        models = [one for module, one in self._models.items() if one.has_new_gradients(module)]
+        models = [one for module, one in self._models.items() if one.after_backward(module)]
         computed = {key for model in models for key in model.parameters}
         reduced = {key for model in models if model.is_reduced for key in model.parameters}
         self._close([part for part in self._parts if part.ids & reduced and part.was_replaced()])
@@ -138,8 +153,10 @@ class Training:
             self._check_unattached(models)
 
     def after_step(self, optimizer: Optimizer) -> None:
-        if self._backward_passes and not self._wrapped_models:
-            raise ConfigError(f"the script has begun to train, but {_NOT_ATTACHED}")
+        if self._backward_passes and not (self._parts or self.usage.step):
+            self._unattached_steps += 1
+            if not self._models or self._unattached_steps > _MAX_PARTS:
+                raise ConfigError(f"the script has begun to train, but {_NOT_ATTACHED}")
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage == Stage.IDLE:
                 continue
@@ -158,6 +175,7 @@ class Training:
 
     def before_load(self, module: Module) -> None:
         self._loads += 1
+        self._unattached = {}
         for part in self._parts_of(module.parameters()):
             part.before_load()
 
@@ -165,7 +183,7 @@ class Training:
         """Wait until all ranks have reached the end of the script."""
         self.collectives.timeout_s = float("inf")
         self.collectives.run("the end of the script")
-        if self._backward_passes and not self._wrapped_models:
+        if self._backward_passes and not (self._parts or self.usage.step):
             raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
         if self.collectives.network.rank == 0:
             self._summarize()
@@ -177,7 +195,6 @@ class Training:
 
     def _add_model(self, module: Module, model: _Model) -> None:
         self._models[module] = model
-        self._wrapped_models += 1
         self._step_begin_s = time.monotonic()
         _shards.uncopied(module.register_state_dict_pre_hook(self._before_save))
         layers = (one for one in module.modules() if isinstance(one, torch.nn.SyncBatchNorm))
@@ -221,7 +238,7 @@ class Training:
 
     def _close(self, parts: list[Part]) -> None:
         for part in parts:
-            self.collectives.run("the first use of new weights")
+            self.collectives.run("the first step after load_state_dict or a new wrapper")
             self._parts.remove(part)
             part.close()
 
@@ -264,13 +281,15 @@ class Training:
             )
 
     def _check_unattached(self, models: list[_Model]) -> None:
+        """Raise ConfigError if parameters change that no optimizer holds, or ever steps."""
+        is_early = self._backward_passes < _MAX_PASSES_PER_STEP
+        attached = {key for part in self._parts if part.steps or is_early for key in part.ids}
         before = self._unattached
         self._unattached = {
             key: checksum(_shards.local(p))
             for model in models
             for key, p in model.parameters.items()
-            if p.grad is not None and not any(key in one.ids and one.steps for one in self._parts)
-            if model.is_reduced
+            if model.is_reduced and p.grad is not None and key not in attached
         }
         if any(before.get(key, value) != value for key, value in self._unattached.items()):
             raise ConfigError(
@@ -287,8 +306,8 @@ class Training:
 
     def _summarize(self) -> None:
         steps = self.usage.step - 1
-        if steps < 0:
-            warn("the script has not trained a model with DDP or fully_shard")
+        if steps < 0 and self._parts:
+            warn("no optimizer has taken a step, so the sites have not been synchronized")
         if steps <= 0:
             return
         elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))

@@ -26,13 +26,15 @@ class Ranks:
     Args:
         partition: Divides the default group, whose ranks must all call the constructor. Default:
             one part.
+        timeout_s: That of the new groups. Default: PyTorch's.
 
     Attributes:
         members: The global ranks of this rank's part.
         device_group: Their process group with the script's backend. None means the default group.
     """
 
-    def __init__(self, partition: list[list[int]] | None = None) -> None:
+    def __init__(self, partition: list[list[int]] | None = None, timeout_s: float = 0) -> None:
+        timeout = datetime.timedelta(seconds=timeout_s) if timeout_s else None
         is_distributed = dist.is_available() and dist.is_initialized()
         rank, size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
         self.partition = partition or [list(range(size))]
@@ -40,12 +42,12 @@ class Ranks:
         self.rank, self.size = self.members.index(rank), len(self.members)
         has_peers = size > len(self.partition)
         self.group: Any = (
-            dist.new_subgroups_by_enumeration(self.partition, backend="gloo")[0]
+            dist.new_subgroups_by_enumeration(self.partition, timeout, backend="gloo")[0]
             if has_peers
             else None
         )
         self.device_group: Any = (
-            dist.new_subgroups_by_enumeration(partition)[0] if self.size < size else None
+            dist.new_subgroups_by_enumeration(partition, timeout)[0] if self.size < size else None
         )
 
     def remove(self) -> None:

@@ -5,7 +5,7 @@ The paper used 64 GPUs:
     torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
         bert.py wikipedia.txt books.txt
 
-DistributedDataParallel connects the ranks of a host, and the method connects the hosts. The number
+The ranks of a host average their gradients, and the method connects the hosts. The number
 of steps follows from the paper's training times. The batch size and learning rate are assumptions,
 based on You et al. 2020. Training is in float32, and has no second phase with longer sequences.
 This script has been tested only for a few steps on small data. Requires transformers, datasets and
@@ -130,7 +130,8 @@ def train(model, sequences, collator, arguments):
     site = tacit.torch.Site(
         parallel,
         optimizer,
-        arguments.method,
+        tacit.Recipe(arguments.method, group_size=int(os.environ["LOCAL_WORLD_SIZE"])),
+        backend="torch",
         batch_size=arguments.batch_size,
         steps=arguments.steps,
         state=saved.get("site"),

@@ -1,9 +1,13 @@
 """Fine-tunes all weights of a pretrained language model on a text, on hosts with a slow link.
 
-    tacit launch -H host1,host2 -- python3 finetune.py train.txt valid.txt
+Give the hosts the same TACIT_SECRET and TACIT_JOB_NAME, and run one command on each:
 
-Each host saves its own checkpoint. After an interruption, repeat the command to resume. Rank 0
-writes the final model for `from_pretrained`. Requires transformers and PyTorch 2.6.
+    python3 finetune.py --sites 2 --index 0 train.txt valid.txt
+    TACIT_JOIN=host1 python3 finetune.py --sites 2 --index 1 train.txt valid.txt
+
+With several GPUs per host, start the script with `torchrun --standalone`. Each site saves its own
+checkpoint, and the final model for `from_pretrained`. After an interruption, repeat the commands to
+resume. Requires transformers and PyTorch 2.6.
 """
 
 import argparse
@@ -39,6 +43,8 @@ def parse_arguments():
         default="finetuned",
         help="directory for checkpoints and the model",
     )
+    parser.add_argument("--sites", type=int, default=1, help="number of sites that divide the text")
+    parser.add_argument("--index", type=int, default=0, help="this site's part of the text, from 0")
     parser.add_argument("--steps", type=int, default=300, help="number of steps")
     parser.add_argument("--lr", type=float, default=1e-4, help="peak learning rate")
     parser.add_argument("--save-every", type=int, default=50, help="steps between checkpoints")
@@ -58,8 +64,8 @@ def read_sequences(file, tokenizer):
 
 def save_checkpoint(path, model, optimizer, site):
     with site.shared_model():
-        if os.environ["LOCAL_RANK"] == "0":
-            temporary = path.with_suffix(f".{site.rank}.tmp")  # hosts may share the directory
+        if site.rank == 0:
+            temporary = path.with_suffix(".tmp")
             torch.save(
                 {
                     "model": model.state_dict(),
@@ -74,7 +80,7 @@ def save_checkpoint(path, model, optimizer, site):
 def load_checkpoint(path, model, optimizer):
     """Returns the site's state, if there is a checkpoint.
 
-    The job continues from the latest one of any host.
+    The job continues from the latest one of any site.
     """
     if not path.exists():
         return None
@@ -84,9 +90,9 @@ def load_checkpoint(path, model, optimizer):
     return saved["site"]
 
 
-def batches_from(step, dataset):
-    """Yields this rank's batches, from a step on."""
-    sampler = DistributedSampler(dataset)
+def batches_from(step, dataset, rank, ranks):
+    """Yields the batches of one of all sites' ranks, from a step on."""
+    sampler = DistributedSampler(dataset, ranks, rank)
     for epoch in itertools.count():
         sampler.set_epoch(epoch)
         batches = torch.tensor(list(sampler)).split(BATCH_SIZE)
@@ -95,7 +101,9 @@ def batches_from(step, dataset):
 
 
 def train(model, dataset, arguments):
-    # All hosts have the weights already.
+    rank = arguments.index * dist.get_world_size() + dist.get_rank()
+    torch.manual_seed(rank)
+    # All ranks have the weights already.
     parallel = torch.nn.parallel.DistributedDataParallel(model.train(), init_sync=False)
     optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
     path = arguments.out / "checkpoint.pt"
@@ -103,22 +111,31 @@ def train(model, dataset, arguments):
     if not arguments.ddp:
         state = load_checkpoint(path, model, optimizer)
         site = tacit.torch.Site(
-            parallel, optimizer, batch_size=BATCH_SIZE, steps=arguments.steps, state=state
+            parallel,
+            optimizer,
+            batch_size=BATCH_SIZE,
+            steps=arguments.steps,
+            state=state,
+            batch="grow",
+            min_sites=arguments.sites,
         )
 
     done = site.step if site else 0
-    for step, batch in zip(range(done + 1, arguments.steps + 1), batches_from(done, dataset)):
+    batches = batches_from(done, dataset, rank, arguments.sites * dist.get_world_size())
+    while done < arguments.steps:
+        step = done + 1
         begin = time.monotonic()
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = (
                 arguments.lr * min(10 * step, (arguments.steps + 1 - step) / 0.9) / arguments.steps
             )
         optimizer.zero_grad()
-        batch = batch.to(model.device)
+        batch = next(batches).to(model.device)
         loss = parallel(input_ids=batch, labels=batch).loss
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
+        done = site.step if site else step
         if dist.get_rank() == 0:
             print(
                 f"step {step}: loss {loss.item():.3f}, {time.monotonic() - begin:.2f} s", flush=True
@@ -140,13 +157,13 @@ def evaluate(model, dataset):
 def main():
     arguments = parse_arguments()
     device = torch.device(
-        f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
+        f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu"
     )
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    alone = {} if "RANK" in os.environ else {"store": dist.HashStore(), "rank": 0, "world_size": 1}
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", **alone)
     rank = dist.get_rank()
-    torch.manual_seed(rank)
     arguments.out.mkdir(parents=True, exist_ok=True)
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
     training = read_sequences(arguments.train, tokenizer)

@@ -5,7 +5,7 @@ The paper used 32 hosts of 8 GPUs:
     torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
         imagenet.py /data/imagenet
 
-DistributedDataParallel connects the ranks of a host, and the method connects the hosts. This script
+The ranks of a host average their gradients, and the method connects the hosts. This script
 has been tested only for a few steps on small data. Requires transformers and Pillow.
 """
 
@@ -186,7 +186,8 @@ def main():
     site = tacit.torch.Site(
         parallel,
         optimizer,
-        arguments.method,
+        tacit.Recipe(arguments.method, group_size=int(os.environ["LOCAL_WORLD_SIZE"])),
+        backend="torch",
         batch_size=arguments.batch_size,
         state=saved.get("site"),
         steps=arguments.epochs * len(loader),

@@ -43,9 +43,7 @@ def train(model, lr, method, tokens, steps):
     parameters = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=lr)
     loader = torch.utils.data.DataLoader(dataset, BATCH_SIZE, shuffle=True)
-    with tacit.torch.Site(
-        model, optimizer, method, batch_size=BATCH_SIZE, steps=steps, per="process"
-    ) as site:
+    with tacit.torch.Site(model, optimizer, method, batch_size=BATCH_SIZE, steps=steps) as site:
         site.shard(loader)
         for batch in itertools.islice(
             itertools.chain.from_iterable(itertools.repeat(loader)), steps

@@ -8,6 +8,8 @@ import argparse
 import json
 import os
 import re
+import secrets
+import signal
 import statistics
 import subprocess
 import sys
@@ -19,27 +21,51 @@ from harness import ROOT, download, launcher_for, on_hosts, parse_with_cache, sl
 from runs import print_repeated_runs
 
 MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
+EXAMPLE = [sys.executable, "-B", ROOT / "examples/finetune.py"]
 
 
-def launch(hosts, arguments, kill_after=None):
-    """Runs the example, and returns its output."""
-    command = [
-        *launcher_for(hosts),
-        sys.executable,
-        "-B",
-        ROOT / "examples/finetune.py",
-        *arguments,
+def site_commands(hosts, arguments, directory):
+    """Returns the commands that run the example as an independent site on each host."""
+    return [
+        [
+            "on-host",
+            str(index + 1),
+            "env",
+            f"TACIT_JOIN={hosts[0] if index else ''}",
+            "GLOO_SOCKET_IFNAME=lo",
+            "OMP_NUM_THREADS=1",
+            *EXAMPLE,
+            *arguments,
+            f"--sites={len(hosts)}",
+            f"--index={index}",
+            f"--out={directory}/{index}",
+        ]
+        for index in range(len(hosts))
+    ]
+
+
+def launch(first, *others, kill_after=None):
+    """Runs commands concurrently, and returns the output of the first."""
+    jobs = [subprocess.Popen(first, stdout=subprocess.PIPE, text=True, start_new_session=True)]
+    jobs += [
+        subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
+        for command in others
     ]
     output = ""
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
-        for line in job.stdout:
+    try:
+        for line in jobs[0].stdout:
             print(line, end="", file=sys.stderr)
             output += line
             if line.startswith(f"step {kill_after}:"):
-                job.terminate()
-    if job.returncode != 0 and f"step {kill_after}:" not in output:
-        sys.exit("The example failed.")
-    return output
+                return output
+        if any(job.wait() for job in jobs):
+            sys.exit("The example failed.")
+        return output
+    finally:
+        for job in jobs:
+            if job.poll() is None:
+                os.killpg(job.pid, signal.SIGKILL)
+                job.wait()
 
 
 def train_on_hosts(method, steps, model):
@@ -54,13 +80,17 @@ def train_on_hosts(method, steps, model):
             data / "train.txt",
             data / "valid.txt",
             f"--model={model}",
-            f"--out={directory}",
             f"--steps={steps}",
             f"--save-every={save_every}",
-            *([] if method == "auto" else ["--ddp"]),
         ]
-        output = launch(hosts, arguments, kill_after=save_every + 2) if method == "auto" else ""
-        output += launch(hosts, arguments)
+        if method == "auto":
+            os.environ.update(TACIT_SECRET=secrets.token_hex(32), TACIT_JOB_NAME="finetune")
+            commands = site_commands(hosts, arguments, directory)
+            output = launch(*commands, kill_after=save_every + 2) + launch(*commands)
+        else:
+            output = launch(
+                [*launcher_for(hosts), *EXAMPLE, *arguments, f"--out={directory}", "--ddp"]
+            )
     times = [
         float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)
     ]

@@ -99,18 +99,26 @@ def torchft_diloco(config, model, optimizer):
     return model, optimizer
 
 
-def make_site(config, model, optimizer):
+def make_site(config, model, optimizer, rank):
     keys = {
         key: value
         for key, value in vars(config).items()
         if key in ("schedule", "delay", "global_codec", "outer")
     }
+    options = {"backend": config.backend}
+    if not config.backend:
+        options = {
+            "name": f"site{rank}",
+            "join": HOSTS[0] if rank else "",
+            "min_sites": len(HOSTS),
+            "batch": "grow",
+        }
     return tacit.torch.Site(
         model,
         optimizer,
         tacit.Recipe(config.method, **keys),
         batch_size=model.BATCH,
-        backend=config.backend,
+        **options,
     )
 
 
@@ -185,7 +193,7 @@ def train(config, model, rank, barrier):
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     adamw = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
     padding = Padding(adamw, config.step_s)  # first, because tacit and torchft communicate in hooks
-    site = None if config.method in PEERS else make_site(config, model, adamw)
+    site = None if config.method in PEERS else make_site(config, model, adamw, rank)
     padding.time_updates(adamw)
     forward, optimizer = (model, adamw) if site else PEERS[config.method](config, model, adamw)
     split, warmup = (

@@ -1,12 +1,12 @@
-"""A plain training loop that runs alone, under one launcher across hosts, or as independent sites.
+"""A plain training loop that runs alone or as independent sites.
 
 Run it again to resume.
 
 Usage:
     python with_ddp.py
 
-    torchrun --nnodes 2 --node_rank 0 --master_addr first --nproc_per_node 2 with_ddp.py
-    torchrun --nnodes 2 --node_rank 1 --master_addr first --nproc_per_node 2 with_ddp.py
+    torchrun --standalone --nproc_per_node 2 with_ddp.py
+    TACIT_JOIN=first torchrun --standalone --nproc_per_node 2 with_ddp.py
 
     tacit launch --sites 2 -- python with_ddp.py --out run-{site}
 """

@@ -13,7 +13,7 @@ INCLUDE = pathlib.Path(__file__).parents[2] / "include" / "tacit"
 HEADERS = re.sub(
     r"/\*.*?\*/",
     "",
-    (INCLUDE / "tacit.h").read_text() + (INCLUDE / "device.h").read_text(),
+    "".join((INCLUDE / name).read_text() for name in ("tacit.h", "device.h", "tunnel.h")),
     flags=re.DOTALL,
 )
 FUNCTIONS = dict(re.findall(r"\b(tacit_\w+)\((.*?)\);", HEADERS, re.DOTALL))

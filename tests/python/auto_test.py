@@ -11,6 +11,7 @@ import torch
 
 import job
 import tacit.torch
+from sites import site_options
 from training import Run, make_site, rank, recorded_warnings
 
 TERNARY_BITS = 3  # a budget for which `sparse` sends -1, 0 or 1 for every element
@@ -209,9 +210,9 @@ def keep_steady_update(step_s, backend):
     torch.set_num_threads(1)
     torch.manual_seed(rank())
     model = torch.nn.Linear(256, 256, bias=False)
-    with make_site(
-        model, optimizer := torch.optim.SGD(model.parameters(), 1e-5), "auto", backend=backend
-    ):
+    optimizer = torch.optim.SGD(model.parameters(), 1e-5)
+    options = {"backend": backend} if backend else site_options()
+    with make_site(model, optimizer, "auto", **options):
         before = model.weight.detach().clone()
         for _ in range(600):
             time.sleep(step_s)

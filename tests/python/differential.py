@@ -7,6 +7,7 @@ runs.
 
 import contextlib
 import faulthandler
+import functools
 import gc
 import io
 import os
@@ -15,6 +16,7 @@ import struct
 import time
 import types
 from multiprocessing.connection import Client
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -22,7 +24,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from sites import free_port
+from sites import free_port, site_options
+from tacit.torch._replica._ranks import Ranks
 from training import recorded_warnings
 
 WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
@@ -63,13 +66,16 @@ class Side:
     """
 
     ddp = None
+    ddp_group = None
 
     def __init__(self, s, stop):
         self.s, self.stop = s, stop  # No rank goes beyond batch `stop`.
 
     def make_ddp(self, model):
         unused = bool(self.s.unused_parameters or self.s.freeze_later)
-        self.ddp = DistributedDataParallel(model, find_unused_parameters=unused)
+        self.ddp = DistributedDataParallel(
+            model, process_group=self.ddp_group, find_unused_parameters=unused
+        )
         return self.ddp
 
     def accumulating(self, active):
@@ -86,6 +92,11 @@ class Side:
         scaler.step(optimizer)
 
 
+@functools.cache
+def single_rank_group():
+    return dist.new_subgroups(1)[0]
+
+
 class Tacit(Side):
     """Each rank is a site, except that with `s.is_one_site`, `auto` must leave DDP's result as it
     is.
@@ -93,27 +104,26 @@ class Tacit(Side):
 
     def start(self, model, optimizer, state):
         s = self.s
-        options = {
-            "method": tacit.LocalSGD(period=s.period)
-            if s.method == "local"
-            else tacit.Synchronous(),
-            "per": "process",
-        }
-        if not s.sites:  # After an early exit, the script has announced more steps than it takes.
-            options |= {
+        method = tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous()
+        launch = contextlib.nullcontext()
+        if s.is_one_site:
+            options = {"port": free_port()}
+        elif s.sites:
+            options = {"method": method, **site_options()}
+            # The reference needs the default process group, which would otherwise be one site.
+            alone = Ranks([[rank] for rank in range(s.ranks)])
+            launch = mock.patch("tacit.torch._sites._launch.Ranks", return_value=alone)
+            self.ddp_group = single_rank_group()
+        else:  # After an early exit, the script has announced more steps than it takes.
+            options = {
+                "method": method,
                 "backend": "torch" if s.process_group else "tcp",
                 "steps": s.steps + 6 if s.early_exit else None,
             }
         if s.ddp == "before":
             model = self.make_ddp(model)
-        self.site = tacit.torch.Site(
-            model,
-            optimizer,
-            batch_size=8,
-            port=free_port() if s.sites or s.is_one_site else None,
-            state=state,
-            **{} if s.is_one_site else options,
-        )
+        with launch:
+            self.site = tacit.torch.Site(model, optimizer, batch_size=8, state=state, **options)
         return self.make_ddp(model) if s.ddp == "after" else model
 
     def running(self):

@@ -278,7 +278,7 @@ def check_warnings(s, results):
     """Allow only the reference's own warnings, and those about membership and about buffers that
     change.
     """
-    allowed = r"has (started|joined)|form \d sites" + "|buffers have changed" * s.custom_buffers
+    allowed = r"has (started|joined)" + "|buffers have changed" * s.custom_buffers
     # GradScaler checks only the optimizer's gradients.
     allowed += "|non-finite" * bool(s.overflows and s.add_param_group)
     for result in results:

@@ -1,9 +1,6 @@
-"""Runs the examples under one launcher. site_frameworks_test.py runs those in examples/sites as
-independent sites.
-"""
+"""Runs the examples. site_frameworks_test.py has further tests of those in examples/sites."""
 
 import concurrent.futures
-import functools
 import itertools
 import math
 import os
@@ -44,21 +41,28 @@ def launch(*command, cwd, **variables):
     return done.stdout + done.stderr
 
 
-def torchrun(*command, cwd, ranks=2, second_cwd=None, **variables):
-    """Run a script on two hosts with `ranks` each, and return the standard output of the first."""
+def launch_sites(*command, cwd, **variables):
+    """Run a script as two independent sites with their own directories, and return all output."""
+    launcher = [job.PROGRAM, "launch", "--sites=2", "--", sys.executable]
+    done = run([*launcher, *command, "--out=run-{site}"], cwd, **variables)
+    return done.stdout + done.stderr
+
+
+def torchrun(*command, cwd, **variables):
+    """Run a script on two hosts with two ranks each, and return the first one's output."""
     launcher = [
         sys.executable,
         "-m",
         "torch.distributed.run",
         "--nnodes=2",
-        f"--nproc_per_node={ranks}",
+        "--nproc_per_node=2",
         "--master_addr=127.0.0.1",
         f"--master_port={free_port()}",
     ]
     with concurrent.futures.ThreadPoolExecutor() as pool:
         hosts = [
-            pool.submit(run, [*launcher, f"--node_rank={host}", *command], directory, **variables)
-            for host, directory in enumerate((cwd, second_cwd or cwd))
+            pool.submit(run, [*launcher, f"--node_rank={host}", *command], cwd, **variables)
+            for host in range(2)
         ]
     assert not any(host.exception() for host in hosts), "\n".join(
         str(host.exception()) for host in hosts
@@ -71,8 +75,8 @@ def train_and_resume(*command, lengths, step, cwd):
 
     The second run must resume at `step`.
     """
-    outputs = [launch(*command, length, cwd=cwd, TACIT_SITE_PER="process") for length in lengths]
-    assert all("form 2 sites" in output for output in outputs)
+    outputs = [launch_sites(*command, length, cwd=cwd) for length in lengths]
+    assert all("2 sites" in output for output in outputs)
     resumed = [set(re.findall(r"checkpoint of step (\d+)", output)) for output in outputs]
     assert resumed == [set(), {str(step)}]
     return outputs
@@ -117,13 +121,10 @@ def finetuning_losses(directory, weights, step):
 
     example = types.ModuleType("finetune")
     exec((EXAMPLES / "finetune.py").read_text(), vars(example))
-    example.DistributedSampler = functools.partial(
-        example.DistributedSampler, num_replicas=2, rank=0
-    )
     model = AutoModelForCausalLM.from_pretrained(directory)
     model.load_state_dict(weights)
     sequences = example.read_sequences(TEXT, AutoTokenizer.from_pretrained(directory))
-    batch = next(example.batches_from(step, sequences))
+    batch = next(example.batches_from(step, sequences, 0, 2))
     return example.evaluate(model, batch), example.evaluate(model, sequences)
 
 
@@ -132,8 +133,8 @@ class TestExamples:
         ("method", "backend"),
         [
             ("auto", ""),
-            pytest.param("gossip-aga", "", marks=pytest.mark.full),
-            ("gossip-aga", "tcp"),
+            ("gossip-aga", ""),
+            pytest.param("gossip-aga", "torch", marks=pytest.mark.full),
         ],
     )
     def test_digits(self, tmp_path, method, backend):
@@ -167,27 +168,27 @@ class TestExamples:
             model,
             "--lr=0.01",
             "--save-every=20",
+            "--sites=2",
+            "--index={site}",
         ]
-        (other := tmp_path / "other").mkdir()
-        outputs = [torchrun(*command, "--steps=25", cwd=tmp_path, second_cwd=other, ranks=1)]
-        # As if the first host had been killed before saving its own.
-        (tmp_path / "finetuned/checkpoint.pt").unlink()
-        saved = torch.load(other / "finetuned/checkpoint.pt")
-        saved_step = saved["site"]["script_samples"] // 8
-        outputs.append(torchrun(*command, "--steps=60", cwd=tmp_path, second_cwd=other, ranks=1))
+        outputs = [launch_sites(*command, "--steps=25", cwd=tmp_path, TACIT_JOB_NAME="run")]
+        # As if the first site had been killed before saving its own.
+        (tmp_path / "run-0/checkpoint.pt").unlink()
+        saved = torch.load(tmp_path / "run-1/checkpoint.pt")
+        saved_step = saved["site"]["script_samples"] // 4
+        outputs.append(launch_sites(*command, "--steps=60", cwd=tmp_path, TACIT_JOB_NAME="run"))
         first, second = (
             float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
         )
-        step, loss = re.search(r"step (\d+): loss ([\d.]+)", outputs[1]).groups()
+        step, loss = re.search(r"0\] step (\d+): loss ([\d.]+)", outputs[1]).groups()
         assert saved_step == 20 and int(step) == saved_step + 1
         expected, saved_loss = finetuning_losses(model, saved["model"], saved_step)
         assert float(loss) == pytest.approx(expected, abs=0.05)  # with dropout
         assert saved_loss < first + 0.5 and second < first < 4
-        AutoTokenizer.from_pretrained(tmp_path / "finetuned/model")
+        AutoTokenizer.from_pretrained(tmp_path / "run-0/model")
 
     @pytest.mark.full
-    @pytest.mark.parametrize("backend", ["", "torch"], ids=["hosts", "backend"])
-    def test_imagenet(self, tmp_path, backend):
+    def test_imagenet(self, tmp_path):
         from PIL import Image
         from transformers import AutoModelForImageClassification
 
@@ -204,13 +205,11 @@ class TestExamples:
             "--image-size=32",
             "--loader-workers=0",
         ]
-        first, second = torchrun(
-            *command, cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu"
-        ).splitlines()
+        first, second = torchrun(*command, cwd=tmp_path, DS_ACCELERATOR="cpu").splitlines()
         assert first.startswith("epoch 1: loss") and second.startswith("epoch 2: loss")
         (tmp_path / "resnet50/model").rename(tmp_path / "uninterrupted")
         (repeated,) = torchrun(
-            *command, "--resume=1", cwd=tmp_path, TACIT_BACKEND=backend, DS_ACCELERATOR="cpu"
+            *command, "--resume=1", cwd=tmp_path, DS_ACCELERATOR="cpu"
         ).splitlines()
         assert repeated.startswith("epoch 2: loss")
         expected, resumed = (
@@ -219,11 +218,8 @@ class TestExamples:
         )
         # With two classes instead of 1,000.
         assert resumed.num_parameters() == 25_557_032 - 998 * 2049
-        if backend:  # resuming is then bitwise identical
-            images = torch.randn(2, 3, 32, 32)
-            assert repeated == second and torch.equal(
-                resumed(images).logits, expected(images).logits
-            )
+        images = torch.randn(2, 3, 32, 32)
+        assert repeated == second and torch.equal(resumed(images).logits, expected(images).logits)
 
     @pytest.mark.full
     def test_bert(self, tmp_path):

@@ -9,6 +9,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
+from sites import site_options
 from training import (
     STEPS,
     Run,
@@ -69,45 +70,51 @@ def resume_from_rank_0(methods, stop=11):
     return results
 
 
-def train_sharded(methods, backend=None):
-    """Return the models of two sites with two shards each, or the error."""
-    default_group()
-    mesh, results = (
-        dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"],
-        {},
-    )
-    os.environ["RANK"] = str(dist.get_rank() // 2)  # selects the batches
-    try:
-        for method in methods:
-            model = make_model()
-            for part in (model[0], model):
-                fully_shard(part, mesh=mesh)
-            run = Run(method, model, steps=STEPS, backend=backend).train(11)
+def make_sharded_model():
+    model = make_model()
+    mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+    for part in (model[0], model):
+        fully_shard(part, mesh=mesh)
+    return model
+
+
+def train_unsharded(method):
+    return train_with_tacit(method, seed=1, **site_options())
+
+
+def train_sharded(methods):
+    """Return the models of two sites with two shards each."""
+    results = {}
+    for method in methods:
+        options = site_options(ranks=2)
+        model = make_sharded_model()
+        with mock.patch.dict(os.environ, RANK=str(rank() // 2)):  # selects the batches
+            run = Run(method, model, steps=STEPS, **options).train(11)
             with torch.no_grad():  # a forward pass leaves layers gathered
                 model(torch.ones(1, 10))
                 with run.site.shared_model():
                     model(torch.ones(1, 10))
             results[method] = run.train(STEPS - 11).end()
+    return results
+
+
+def shard_with_a_backend():
+    """Return the error."""
+    default_group()
+    try:
+        Run("local", make_sharded_model())
     except tacit.ConfigError as error:
         return str(error)
-    finally:
-        os.environ["RANK"] = str(dist.get_rank())
-    return results
 
 
 def overflow_in_one_shard(method, max_norm):
     """Evaluate first, which leaves the root's parameters gathered. Return the final model."""
-    default_group()
-    mesh, model = (
-        dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))["shard"],
-        make_model(),
-    )
-    for part in (model[0], model):
-        fully_shard(part, mesh=mesh)
+    options = site_options(ranks=2)
+    model = make_sharded_model()
     optimizer = make_optimizer(model)
     with torch.no_grad():
         loss_of(model, 0)
-    run = Run(method, model, optimizer, backend=None, max_norm=max_norm).train(1)
+    run = Run(method, model, optimizer, max_norm=max_norm, **options).train(1)
     if rank() == 1:
         model[0].weight.grad.to_local()[0, 0] = torch.inf
     optimizer.step()

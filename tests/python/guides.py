@@ -6,13 +6,23 @@ As a script, this is a site's train.py.
 import os
 import pathlib
 import time
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from training import loss_of, make_model, make_optimizer, values_of
+from sites import site_options
+from tacit.torch import Site
+from training import loss_of, make_model, make_optimizer, rank, values_of
+
+
+def make_site(*arguments, **options):
+    """Return an independent site, unless this process is alone or the test has set a backend."""
+    if os.environ["WORLD_SIZE"] != "1" and not os.environ.get("TACIT_BACKEND"):
+        options |= site_options()
+    return Site(*arguments, **options)
 
 
 def execute(code):
@@ -36,11 +46,13 @@ def execute(code):
         "model": model,
         "module": model,
         "optimizer": make_optimizer(model),
+        "rank": rank(),
         "train": train,
         "evaluate": values_of,
     }
     initial = values_of(model)
-    exec(code, names)
+    with mock.patch("tacit.torch.Site", make_site):
+        exec(code, names)
     return initial, values_of(model)
 
 
@@ -75,7 +87,7 @@ def train_until_stopped():
     """
     name, model = os.environ["TACIT_SITE"], make_model(seed=os.getpid())
     optimizer = make_optimizer(model)
-    with tacit.torch.Site(
+    with Site(
         model, optimizer, batch_size=8, min_sites=int(os.environ["SITES"]), timeout_s=60
     ) as site:
         while not os.path.exists("stop"):

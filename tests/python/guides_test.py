@@ -22,10 +22,8 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 FENCE = re.compile(r"^ *(?:```|~~~)(\w*)[^\n]*\n(.*?)^ *(?:```|~~~)", re.DOTALL | re.MULTILINE)
 SUBSTITUTIONS = {
     r"\bcuda\b": "cpu",
-    r"\bhost(\d)\b": r"127.0.0.\1",
     r"-n 4\b": "-n 2",
     r"--nproc_per_node [48]\b": "--nproc_per_node 1",
-    r":8\b": ":2",
     r"\b124e6\b": "1e4",
     r"tacit\.selftest$": r"\g<0> --parameters 1e4",
     r"valid\.txt$": r"\g<0> --steps 2",
@@ -99,8 +97,6 @@ def environment(tmp_path, monkeypatch):
     }.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.chdir(tmp_path)
-    pathlib.Path("local-ssh").write_text('eval "$2"')
-    monkeypatch.setenv("TACIT_SSH", f"sh {tmp_path}/local-ssh")
 
 
 @contextlib.contextmanager
@@ -163,20 +159,27 @@ register_optimizer_step_pre_hook(observe)
 """
 
 
-def with_readme_snippet(script):
-    """Return the guide's epoch loop with the README's lines in place of its own use of tacit."""
-    snippet = FENCE.search((ROOT / "README.md").read_text())[2]
+MINIMAL_SNIPPET = """
+site = tacit.torch.Site(model, optimizer, batch_size=32)
+site.shard(loader)
+{loop}
+site.end()
+"""
+
+
+def with_minimal_snippet(script):
+    """Return the guide's epoch loop with MINIMAL_SNIPPET in place of its own use of tacit."""
     setup, loop = re.fullmatch(
         r"(.*?)site = .*?\n(for .*)site.end\(\)\n", script, re.DOTALL
     ).groups()
     loop = loop.replace("site.shared_model()", "torch.no_grad()").replace("site.state_dict()", "0")
     assert "site." not in loop
     save = 'torch.save({"model": model.state_dict()}, path)'
-    return setup + re.sub(r"^\.\.\..*", loop, snippet, flags=re.MULTILINE) + save
+    return setup + MINIMAL_SNIPPET.format(loop=loop) + save
 
 
 @pytest.mark.parametrize("script", GUIDE.select("for epoch in"))
-@pytest.mark.parametrize("adapt", [str, with_readme_snippet], ids=["guide", "readme"])
+@pytest.mark.parametrize("adapt", [str, with_minimal_snippet], ids=["guide", "minimal"])
 def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monkeypatch):
     monkeypatch.setenv("TACIT_MIN_SITES", "2")
     (tmp_path / "epochs.py").write_text(OBSERVER + adapt(script))
@@ -240,7 +243,7 @@ class TestPyTorchGuide:
         assert_trains(
             "site = tacit.torch.Site(model, optimizer, batch_size=8)",
             "train()",
-            "ema, evaluate = torch.optim.swa_utils.AveragedModel(model), lambda _: 1 + site.rank",
+            "ema, evaluate = torch.optim.swa_utils.AveragedModel(model), lambda _: 1 + rank",
             code,
             "assert loss == 1",
             "site.end()",
@@ -255,13 +258,17 @@ class TestPyTorchGuide:
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
         monkeypatch.delenv("TACIT_PORT")
+        if not backend:  # each site saves its own checkpoint
+            save = save.replace('"checkpoint.pt"', 'f"{rank}.pt"')
+            resume = resume.replace('"checkpoint.pt"', 'f"{rank}.pt"')
+        batch_size = 2 * 32 if backend else 32
         assert_trains(
             "site = tacit.torch.Site(model, optimizer, batch_size=32)",
             "train()",
             save,
             "site.end()",
             resume,
-            "assert (site.step, site.samples) == (3, 3 * 2 * 32)",
+            f"assert (site.step, site.samples) == (3, 3 * {batch_size})",
             "train()",
             "site.end()",
         )
@@ -317,27 +324,6 @@ class TestPyTorchGuide:
     @runs(code="Trainer(")
     def test_trainer(self, code):
         assert job.run("guides.train_with_trainer", ranks=1, code=code) == (12,)
-
-    @runs(command="tacit.run")
-    def test_unmodified_trainer(self, command):
-        from safetensors.torch import load_file
-
-        pathlib.Path("sft.py").write_text(
-            textwrap.dedent("""
-            import os, torch, transformers as hf
-            arguments, = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses()
-            torch.manual_seed(os.getpid())
-            model = hf.GPT2LMHeadModel(
-                hf.GPT2Config(vocab_size=16, n_positions=4, n_embd=8, n_layer=1, n_head=1))
-            hf.Trainer(model, arguments, train_dataset=[
-                {"input_ids": x, "labels": x} for x in torch.randint(16, (80, 4))]).train()
-            """)
-        )
-        shell(command)
-        first, second = (
-            load_file(f"run-{site}/checkpoint-30/model.safetensors") for site in (0, 1)
-        )
-        assert all(first[name].equal(second[name]) for name in first)
 
     @runs(secret="openssl", launch="TACIT_JOIN=", status="tacit status")
     def test_independent_sites(self, secret, launch, status, tmp_path):

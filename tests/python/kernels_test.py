@@ -246,7 +246,7 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             {p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()}
         )
         script = mock.Mock(replica=Replica(module, [optimizer]), options=Options())
-        script.launch.ranks = Ranks()
+        script.ranks = Ranks()
         model = SiteModel(script, MethodFlag.LOOKAHEAD)
     size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)

@@ -4,12 +4,14 @@ sites' gradients differ.
 
 import pytest
 import torch
-import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import distribute_tensor
 
 import job
 import tacit.torch
+from sites import site_options
+from training import rank
 
 ROWS, STEPS, LR = 41, 60, 1e-5
 METHOD = tacit.Recipe("auto", schedule="every(1)", global_codec="sparse(density=1, bits=4)")
@@ -21,10 +23,9 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
     A site pulls its own rows up, and gently pushes the others down.
     """
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
-    mesh = dist.device_mesh.init_device_mesh(
-        "cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("site", "shard")
-    )
+    ranks = 2 if is_sharded else 1
+    if "backend" not in options:
+        options |= site_options(ranks)
     model = torch.nn.Sequential(
         torch.nn.Linear(16, 20, bias=False),
         torch.nn.Embedding(ROWS, 16),
@@ -33,12 +34,11 @@ def train_on_disjoint_tokens(is_sharded=False, **options):
     for weights in model.parameters():
         torch.nn.init.ones_(weights)
     if is_sharded:
-        fully_shard(model, mesh=mesh["shard"])
+        fully_shard(model, mesh=init_device_mesh("cpu", (ranks,)))
     optimizer = torch.optim.Adam(model.parameters(), LR)
-    per = "host" if is_sharded else "process"
-    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, per=per, **options):
+    with tacit.torch.Site(model, optimizer, METHOD, batch_size=1, **options):
         for weights in model.parameters():
-            is_own = torch.arange(len(weights)) % 2 == mesh.get_coordinate()[0]
+            is_own = torch.arange(len(weights)) % 2 == rank() // ranks
             gradient = torch.where(is_own, -1, 0.01)[:, None].repeat(1, 16)
             weights.grad = (
                 distribute_tensor(gradient, weights.device_mesh, weights.placements)

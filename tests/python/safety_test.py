@@ -25,7 +25,7 @@ from torch.utils.checkpoint import checkpoint
 
 import job
 import tacit.torch
-from sites import free_port
+from sites import free_port, site_options
 from tacit.torch._device import _binder
 from training import (
     Run,
@@ -422,8 +422,10 @@ def test_all_ranks_hold_the_same_model_after_end():
 
 def count_open_files(backend):
     counts = []
-    for _ in range(6):
-        Run("auto", backend=backend).train(1).end()
+    # Reserving a port opens a file, so all are reserved before the first count.
+    runs = [{"backend": backend} if backend else site_options() for _ in range(6)]
+    for options in runs:
+        Run("auto", **options).train(1).end()
         gc.collect()
         counts.append(len(os.listdir("/proc/self/fd")))
     return counts

@@ -1,11 +1,7 @@
-"""Tests that one script runs alone, under one launcher across hosts, and as independent sites."""
+"""Tests which ranks form a site, and that one script runs alone and as independent sites."""
 
-import contextlib
 import os
 import re
-import socket
-import subprocess
-import sys
 import time
 
 import pytest
@@ -16,32 +12,34 @@ from torch.distributed.fsdp import fully_shard
 import job
 import tacit.torch
 from site_frameworks_test import EXAMPLES, are_equal
-from sites import free_port
-from training import loss_of, make_model, make_optimizer, rank, recorded_warnings, values_of
+from sites import free_port, site_options
+from training import (
+    Run,
+    default_group,
+    loss_of,
+    make_model,
+    make_optimizer,
+    rank,
+    recorded_warnings,
+    values_of,
+)
 
 
-def train_on_two_hosts(method, parallel):
+def train_on_sites(method, parallel):
     """Return the gradient of the first step, the step counts and the final model.
 
-    Ranks 0 and 1 share a host.
+    With `parallel`, each site has two ranks.
     """
-    os.environ["GROUP_RANK"] = str(rank() // 2)
-    if parallel:
-        dist.init_process_group("gloo")
+    options = site_options(2 if parallel else 1)
     model = module = make_model(seed=1 if parallel else rank())
     if parallel == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(module)
         model.forward = torch.autocast("cpu", enabled=False)(model.forward)
     elif parallel == "fsdp":
-        fully_shard(
-            model,
-            mesh=dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("host", "gpu"))[
-                "gpu"
-            ],
-        )
+        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
     optimizer, gradients, steps = make_optimizer(model, "adam"), [], []
     # Frameworks hide the wrapper.
-    with tacit.torch.Site(module, optimizer, method, batch_size=8, steps=60) as site:
+    with tacit.torch.Site(module, optimizer, method, batch_size=8, steps=60, **options) as site:
         while not site.finished:
             optimizer.zero_grad()
             loss_of(model, site.step).backward()
@@ -50,7 +48,6 @@ def train_on_two_hosts(method, parallel):
             time.sleep(0.01)
             optimizer.step()
             steps.append(site.step)
-            dist.barrier()  # as for logging
     with torch.no_grad():
         return gradients[0], steps, values_of(model), float(loss_of(module, 0, size=256))
 
@@ -64,9 +61,9 @@ def train_on_two_hosts(method, parallel):
         ("gossip-pga", "ddp"),
     ],
 )
-def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, parallel):
+def test_pytorch_communicates_within_a_site_and_tacit_between_sites(method, parallel):
     gradients, steps, models, losses = zip(
-        *job.run("site_launch_test.train_on_two_hosts", method=method, parallel=parallel)
+        *job.run("site_launch_test.train_on_sites", method=method, parallel=parallel)
     )
     assert gradients[0] != gradients[2] and (
         gradients[0] == gradients[1] and gradients[2] == gradients[3]
@@ -78,97 +75,32 @@ def test_pytorch_communicates_within_a_host_and_tacit_between_hosts(method, para
     )
 
 
-def overflow_on_one_host(method, fused):
-    """Return the iterations of a loop in which one host has an overflow and a long pause, and the
-    final model.
-    """
+def overflow_on_one_site(method, fused):
+    """Return the iterations of a loop in which one site has an overflow, and the final model."""
     model, scaler, iterations = make_model(), torch.amp.GradScaler("cpu"), 0
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
-    tacit.torch.Options.stall_timeout_s = 1  # a launch accepts only the default
     with tacit.torch.Site(
-        model, optimizer, method, batch_size=8, steps=20, stall_timeout_s=1
+        model, optimizer, method, batch_size=8, steps=20, **site_options()
     ) as site:
         while not site.finished:
             is_bad = (rank(), iterations) == (1, 5)
-            time.sleep(2.5 * (is_bad and fused))
             optimizer.zero_grad()
             scaler.scale(loss_of(model, iterations) * (torch.inf if is_bad else 1)).backward()
             scaler.step(optimizer)
             scaler.update()
-            dist.barrier()
             iterations += 1
     return iterations, values_of(model)
 
 
 @pytest.mark.parametrize(("method", "fused"), [("auto", False), ("a2sgd", False), ("a2sgd", True)])
-def test_the_hosts_count_the_same_steps_after_an_overflow(method, fused):
+def test_the_sites_count_the_same_steps_after_an_overflow(method, fused):
     first, second = job.run(
-        "site_launch_test.overflow_on_one_host", 2, 60, method=method, fused=fused
+        "site_launch_test.overflow_on_one_site", 2, 60, method=method, fused=fused
     )
     assert first == second and first[0] == 20 and torch.tensor(first[1]).isfinite().all()
 
 
-def break_connections(site, seconds):
-    """Shut down the connections to the other sites, but not PyTorch's, and freeze for that long."""
-    peers = site._driver._job._monitor.status.sites
-    ports = {int(peer.address.rpartition(":")[2]) for peer in peers}
-    connections = []
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError, IndexError):
-            connection = socket.fromfd(int(name), socket.AF_INET6, socket.SOCK_STREAM)
-            if ports & {connection.getsockname()[1], connection.getpeername()[1]}:
-                connections.append(connection)
-    descriptors = [connection.fileno() for connection in connections]
-    code = f"""import contextlib, os, signal, socket, time
-os.kill({os.getpid()}, signal.SIGSTOP)
-for descriptor in {descriptors}:
-    with contextlib.suppress(OSError):
-        socket.socket(fileno=descriptor).shutdown(socket.SHUT_RDWR)
-time.sleep({seconds})
-os.kill({os.getpid()}, signal.SIGCONT)"""
-    subprocess.run([sys.executable, "-c", code], pass_fds=descriptors, check=True)
-
-
-def lose_connections_during_a_barrier(method, outage_s):
-    """Return the job's steps, the generations that the failures have added, and the final model."""
-    model = make_model()
-    optimizer = make_optimizer(model, "adam")
-    steps = []
-    with tacit.torch.Site(model, optimizer, method, batch_size=8, steps=30) as site:
-        session = site._driver._job.session
-        first_generation = session.generation
-        while not site.finished:
-            optimizer.zero_grad()
-            loss_of(model, site.step).backward()
-            time.sleep(0.02)
-            if (site.step, rank()) in ((10, 1), (21, 0)):
-                time.sleep(0.5)  # the other site reaches the barrier, unless the round blocks
-                break_connections(site, outage_s)
-                time.sleep(1.5)
-            optimizer.step()
-            steps.append(site.step)
-            generations = session.generation - first_generation
-            dist.barrier()
-    return steps, generations, values_of(model)
-
-
-@pytest.mark.parametrize(
-    ("method", "outage_s"), [("auto", 4), ('schedule = "every(4)"', 0), ("a2sgd", 0)]
-)
-def test_a_launch_reconnects_while_one_host_waits_in_a_collective_of_the_script(method, outage_s):
-    first, second = job.run(
-        "site_launch_test.lose_connections_during_a_barrier",
-        2,
-        60,
-        method=method,
-        outage_s=outage_s,
-    )
-    assert first == second
-    assert first[0] == list(range(1, 31))
-    assert first[1] >= 2
-
-
-def resume_from_the_second_host(samples):
+def resume_from_the_second_site(samples):
     """Return the first step, the samples of a checkpoint before the first round, and the final
     model.
     """
@@ -178,7 +110,14 @@ def resume_from_the_second_host(samples):
         {"job_name": "run", "samples": samples} if rank() == 1 else None,
     )
     with tacit.torch.Site(
-        model, optimizer, tacit.LocalSGD(period=1000), batch_size=8, steps=10, state=state
+        model,
+        optimizer,
+        tacit.LocalSGD(period=1000),
+        batch_size=8,
+        steps=10,
+        state=state,
+        job_name="run",
+        **site_options(),
     ) as site:
         first_step = site.step
         for _ in range(0 if site.finished else 3):
@@ -190,37 +129,47 @@ def resume_from_the_second_host(samples):
 
 
 @pytest.mark.parametrize("step", [4, 10])
-def test_a_launch_resumes_from_the_checkpoint_of_any_host(step):
-    for result in job.run("site_launch_test.resume_from_the_second_host", 2, 60, samples=16 * step):
-        assert result == [step, 16 * step, pytest.approx(values_of(make_model(seed=1)))]
+def test_a_job_resumes_from_the_checkpoint_of_any_site(step):
+    for result in job.run("site_launch_test.resume_from_the_second_site", 2, 60, samples=8 * step):
+        assert result == [step, 8 * step, pytest.approx(values_of(make_model(seed=1)))]
 
 
-def warnings_about_collectives(interval):
+def span_two_hosts(**options):
+    """Return the number of sites, and that of the warnings about the hosts."""
+    os.environ["GROUP_RANK"] = str(rank())
+    default_group()
     model = make_model()
     with (
         recorded_warnings() as messages,
-        tacit.torch.Site(model, optimizer := make_optimizer(model), batch_size=8),
+        tacit.torch.Site(model, make_optimizer(model), batch_size=8, **options) as site,
     ):
-        for step in range(20):
-            if step % interval == 0:
-                dist.all_reduce(torch.ones(1))
-            optimizer.step()
-    return sum("own collectives" in message for message in messages)
+        return len(site.sites), sum("form one site" in message for message in messages)
 
 
-def test_warns_if_the_script_communicates_between_hosts_in_every_step():
-    calls = [
-        ["site_launch_test.warnings_about_collectives", {"interval": interval}]
-        for interval in (1, 5)
-    ]
-    assert job.run_all(calls, 2) == [(1, 0), (0, 0)]
+def test_a_process_group_is_one_site_unless_there_is_a_backend():
+    cases = {"port": free_port()}, {"port": free_port(), "name": "a"}, {"backend": "torch"}
+    results = job.run_all([["site_launch_test.span_two_hosts", case] for case in cases], 2)
+    assert results == [([1, 1], [1, 0]), ([1, 0], [1, 0]), ([2, 0], [2, 0])]
 
 
-def pause_one_host():
+def agree_between_steps():
+    run = Run("auto", backend=None)
+    assert run.site.session.size == 2 and not dist.is_initialized()
+    values = [run.train(3).site.agree([step, 0.1 + 100 * rank()]) for step in range(3)]
+    run.end()
+    return values
+
+
+def test_processes_without_a_process_group_get_a_backend_and_agree():
+    first, second = job.run("site_launch_test.agree_between_steps", 2)
+    assert first == second == [[step, 0.1] for step in range(3)]
+
+
+def pause_one_site():
     """Return the number of steps that this rank has taken when rank 0 returns from a pause."""
     model = make_model()
     optimizer, steps = make_optimizer(model), 0
-    with tacit.torch.Site(model, optimizer, batch_size=8, steps=200) as site:
+    with tacit.torch.Site(model, optimizer, batch_size=8, steps=200, **site_options()) as site:
         while not site.finished:
             if (rank(), site.step) == (0, 20):
                 time.sleep(4)
@@ -231,37 +180,15 @@ def pause_one_host():
     return steps
 
 
-def test_a_host_does_not_run_far_ahead_of_the_others():
-    assert 20 <= job.run("site_launch_test.pause_one_host", 2)[1] <= 20 + 100
+def test_a_site_does_not_run_far_ahead_of_the_others():
+    assert 20 <= job.run("site_launch_test.pause_one_site", 2)[1] <= 20 + 100
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("way", ["alone", "launcher", "sites"])
-def test_the_example_runs_unchanged_in_all_three_ways(cluster, way):
-    script = [str(EXAMPLES / "with_ddp.py"), "--steps=400"]
-    if way == "launcher":
-        torchrun = [
-            "-m",
-            "torch.distributed.run",
-            "--nnodes=2",
-            "--nproc_per_node=2",
-            f"--master_port={free_port()}",
-        ]
-        unset = [f"-uTACIT_{name}" for name in ("SECRET", "SITE", "PORT", "JOIN", "ADVERTISE")]
-        commands = (
-            ["env", *unset, sys.executable, "-B", *torchrun, f"--node_rank={node}", *script]
-            for node in range(2)
-        )
-        sites = [
-            cluster.add(name, program=["-c", f"import os; os.execvp('env', {next(commands)})"])
-            for name in "ab"
-        ]
-    else:
-        names = "ab" if way == "sites" else "a"
-        sites = [
-            cluster.add(name, len(names), program=[*script, f"--min-sites={len(names)}"])
-            for name in names
-        ]
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["alone", "sites"])
+def test_the_example_runs_alone_and_as_sites(cluster, names):
+    program = [str(EXAMPLES / "with_ddp.py"), "--steps=400", f"--min-sites={len(names)}"]
+    sites = [cluster.add(name, len(names), program=program) for name in names]
     for output in cluster.results(sites):
         members, accuracy = re.findall(r"step 400, sites (.*): accuracy (.*)%", output)[-1]
         assert (

@@ -60,7 +60,7 @@ def train(directory=None, **options):
             optimizer.step()
 
 
-@pytest.mark.parametrize("flags", ["--sites 2 --mbit 10", "-n 2", "-n 2 -x TACIT_BACKEND=tcp"])
+@pytest.mark.parametrize("flags", ["--sites 2 --mbit 10", "-n 2", "-n 2 -x TACIT_BACKEND=torch"])
 def test_a_local_launch_listens_on_loopback_only_and_logs_no_warning(flags):
     done = subprocess.run(
         [job.PROGRAM, "launch", *flags.split(), "--", sys.executable, "-B", __file__],
@@ -112,7 +112,6 @@ def test_a_lost_site_is_reported_in_plain_words(cluster):
         ("job_name", "run"),
         ("port", 4711),
         ("advertise", "a"),
-        ("per", "host"),
         ("batch", "grow"),
         ("min_sites", 2),
         ("stall_timeout_s", 5),
@@ -132,7 +131,7 @@ def expect_no_effect(**options):
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
-        (("--min-ranks", "1"), {"streams": 2}),  # selects a backend
+        (("--min-ranks", "1"), {"streams": 2}),
         ((), {"batch": "grow"}),
         ((), {"stall_timeout_s": 5}),
     ],

@@ -5,6 +5,7 @@ hold their connections.
 import asyncio
 import collections
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -250,6 +251,35 @@ def free_port():
             while len(_reservations) > 200:
                 os.close(_reservations.pop(0))
             return port
+
+
+_job_numbers = itertools.count()
+
+
+def site_options(ranks=1):
+    """Return the options that make the processes of `job.run` independent sites of a new job.
+
+    All processes must call this. Sites of several `ranks` each get their own default process group.
+    """
+    import torch.distributed as dist
+
+    index, rank = divmod(int(os.environ["RANK"]), ranks)
+    if ranks > 1 and not dist.is_initialized():
+        store = dist.FileStore(f"site{index}.store", ranks)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
+    port = free_port()
+    first_address = pathlib.Path(f"job{next(_job_numbers)}.address")
+    if index == rank == 0:
+        first_address.symlink_to(f"127.0.0.1:{port}")  # unlike a write, this is atomic
+    wait_until(first_address.is_symlink, 60)
+    return {
+        "backend": "",
+        "name": f"site{index}",
+        "port": port,
+        "join": os.readlink(first_address) if index else "",
+        "min_sites": int(os.environ["WORLD_SIZE"]) // ranks,
+        "batch": "grow",
+    }
 
 
 def wait_until(condition, seconds, explain=str, interval_s=0.05):

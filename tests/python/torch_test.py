@@ -211,9 +211,8 @@ class TestShardedModels:
             'schedule = "variance(initial_period=2, first_epoch=0)"',
             'schedule = "fda(initial_period=2)"',
         ]
-        sites = {"seed": 1, "backend": None, "per": "process"}
         unsharded = run_all(
-            *(("train_with_tacit", {"method": method, **sites}) for method in methods), ranks=2
+            *(("frameworks.train_unsharded", {"method": method}) for method in methods), ranks=2
         )
         for results in job.run("frameworks.train_sharded", methods=methods):
             for method, expected in zip(methods, unsharded):
@@ -231,8 +230,7 @@ class TestShardedModels:
 
     def test_are_rejected_with_a_backend(self):
         assert all(
-            "whole model" in error
-            for error in job.run("frameworks.train_sharded", methods=["local"], backend="tcp")
+            "whole model" in error for error in job.run("frameworks.shard_with_a_backend", 2)
         )
 
 

@@ -12,6 +12,7 @@ import torch
 import job
 import tacit.torch
 from reference_rule import Sites
+from sites import site_options
 from training import rank
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
@@ -42,6 +43,8 @@ def train(optimizer_name, method, steps, batch_sizes, **options):
     after = []
     optimizers[-1].register_step_post_hook(lambda *_: before.append(torch.cat([*model]).tolist()))
     recipe = tacit.Recipe("auto", rescale="none", **method)
+    if "backend" not in options:
+        options |= site_options()
     with tacit.torch.Site(model, optimizers, recipe, batch_size=batch_sizes[rank()], **options):
         for _ in range(steps):
             for weights in model:

@@ -1,7 +1,9 @@
 """A job whose sites are the processes of one launch, connected by one of the library's backends."""
 
 import contextlib
+import json
 import os
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -11,7 +13,7 @@ from ..._ffi._native import GradientMode, Role
 from ..._session import Session
 from .._device import _binder, _group
 from ._batches import Turn
-from ._job import Job, Progress, Script
+from ._job import MAX_AGREED_BYTES, Job, Progress, Script
 from ._model import BoundModel
 from ._options import has_own_timeout
 from ._random import Order
@@ -92,22 +94,14 @@ class BackendJob(Job):
         self._steps += 1
 
     def fetch_order(self, own: Order) -> Order | None:
-        """Send rank 0's order as the model of another session. Ranks that may fail keep theirs."""
-        options = self._script.options
-        is_elastic = "min_ranks" in options.backend or int(os.environ.get("TACIT_MIN_RANKS") or 0)
-        if self.session.size > 1 and not is_elastic:
-            arrays = {
-                name: torch.tensor(list(state), dtype=torch.float32, device="cpu")
-                for name, state in own.states.items()
-            }
-            session = Session("local", backend=options.backend or None)
-            with contextlib.closing(session):
-                session.bind(Role.PARAMETERS, arrays)
-                session.start()
-                states = {name: bytes(array.int().tolist()) for name, array in arrays.items()}
-                session.end()
-            own = own._replace(states=states)
-        return own if self.session.rank > 0 else None
+        states = self._broadcast(own.states)
+        return own._replace(states=states) if self.session.rank > 0 else None
+
+    def agree(self, name: str, value: Any) -> Any:
+        if self._is_finished or self.session.size == 1:
+            return value
+        own = json.dumps(value).encode().ljust(MAX_AGREED_BYTES)
+        return json.loads(self._broadcast({"value": own})["value"])
 
     def state_dict(self) -> dict[str, Any]:
         if not self.session.active:
@@ -127,3 +121,30 @@ class BackendJob(Job):
         if self.session.active:
             self.session.close()
         self.session._callbacks.clear()  # they hold tensors and a process group
+
+    def _broadcast(self, values: Mapping[str, bytes]) -> Mapping[str, bytes]:
+        """Send rank 0's values as the model of another session. Ranks that may fail keep theirs.
+
+        The lengths must be equal on all ranks.
+        """
+        options = self._script.options
+        is_elastic = "min_ranks" in options.backend or int(os.environ.get("TACIT_MIN_RANKS") or 0)
+        if self.session.size == 1 or is_elastic:
+            return values
+        arrays = {
+            name: torch.tensor(list(value), dtype=torch.float32, device="cpu")
+            for name, value in values.items()
+        }
+        timeout_s = None if has_own_timeout(options.backend) else options.timeout_s
+        backend = options.backend or None
+        if backend is None and {"RANK", "WORLD_SIZE"} <= os.environ.keys():
+            backend = "tcp"  # under other launchers, the default may be MPI
+        if backend == "tcp":  # one rank may arrive late, as after an evaluation
+            backend = f"tcp(start_timeout_s={options.timeout_s})"
+        session = Session("local", backend=backend, timeout_s=timeout_s)
+        with contextlib.closing(session):
+            session.bind(Role.PARAMETERS, arrays)
+            session.start()
+            values = {name: bytes(array.int().tolist()) for name, array in arrays.items()}
+            session.end()
+        return values

@@ -126,7 +126,9 @@ class Connection:
         backend = self.decisions.backend(vars(spec))
         self.session = self._script.make_session(backend=backend, resumed_step=step)
         self._model.attach(self.session)
-        self.session._set({"model_step": self._model.step, "min_sites": self._monitor.min_sites})
+        self.session._set(
+            {"model_step": self._model.step, "min_sites": self._script.options.min_sites}
+        )
         self.session._require(self._required)
         self.session._start_site(self._on_wait)
         self._monitor.refresh(self.session, force=True)

@@ -278,7 +278,7 @@ class Data:
             passes,
             self.selection or Selection(),
             distribution,
-            turn=lambda: Turn() if self._driver.is_finished else self._driver.turn,
+            turn=lambda: Turn() if self._driver.is_finished else self._driver.progress.turn,
             size=size,
             accumulation_steps=self._accumulation_steps if self.selection and may_skip else 1,
             has_begun=has_begun,
@@ -287,7 +287,7 @@ class Data:
     def _share_order(self) -> RandomStreams:
         """Return random streams with the order of the site that has started the job."""
         launch = self._driver.launch
-        turn = self._driver.turn
+        turn = self._driver.progress.turn
         device = next(iter(self._script.replica.parameters.values())).device
         name = str(turn.rank) if launch.has_backend else self._driver.progress.name
         processes = turn.ranks if launch.has_backend else launch.world.size

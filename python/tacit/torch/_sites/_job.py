@@ -16,6 +16,7 @@ from ._options import Options
 from ._random import Order
 from ._status import Reference
 
+MAX_AGREED_BYTES = 300  # several must fit into a report
 Result = TypeVar("Result")
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
 
@@ -111,9 +112,9 @@ class Job(StepJob):
     def fetch_order(self, own: Order) -> Order | None:
         """Return the job's order of the data, or None if that is this site's own."""
 
+    @abc.abstractmethod
     def agree(self, name: str, value: Any) -> Any:
         """See `Site.agree`."""
-        return value
 
     def stats(self) -> dict[str, float]:
         """See `Site.stats`."""

@@ -39,7 +39,6 @@ class Monitor:
 
     Attributes:
         status: The latest status while the site was a member.
-        min_sites: The number of sites that training needs.
         join_error: While the site looks for its job, why it has not joined yet.
     """
 
@@ -50,7 +49,6 @@ class Monitor:
         self._reports = reports
         self._leaving_deadline_s = leaving_deadline_s
         self.status = Status()
-        self.min_sites = script.options.min_sites
         self.join_error = ""
         self._refreshed_s = 0.0
         self._received_bytes = 0
@@ -137,8 +135,9 @@ class Monitor:
             )
         sites = 1 + len(self.status.others)
         has_stopped = self._reports.own.state in (State.LEAVING, State.FINISHED)
-        if sites < self.min_sites and not has_stopped:
-            return f"the job has {sites} of the {self.min_sites} sites that min_sites requires"
+        min_sites = self._script.options.min_sites
+        if sites < min_sites and not has_stopped:
+            return f"the job has {sites} of the {min_sites} sites that min_sites requires"
         return ""
 
     def _explain(self, obstacle: str) -> None:

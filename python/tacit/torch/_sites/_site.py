@@ -29,7 +29,7 @@ from .._replica._replica import Replica
 from .._replica._shards import uncopied
 from ._bookmark import Bookmark, find_bookmark, save_with_optimizer, with_batch_size
 from ._data import Data
-from ._job import Script
+from ._job import MAX_AGREED_BYTES, Script
 from ._launch import EmptySteps, Launch, once_per_step
 from ._options import parse_options
 from ._schedule import ScheduleKeeper
@@ -39,7 +39,6 @@ from ._site_driver import SiteDriver
 _Value = TypeVar("_Value")
 _UNWIND_S = 10  # for which a rank with an exception waits for the others to leave `shared_model`
 _FINGERPRINTED_BATCHES = 8
-_MAX_AGREED_BYTES = 300  # several must fit into a report
 
 
 class Site:
@@ -140,8 +139,8 @@ class Site:
                 "before creating the site"
             )
         if state and not self._launch.has_backend:
-            size = batch_size * self._launch.world.size
-            if state.get("step_samples", size) != size and self._launch.world.rank == 0:
+            size = batch_size * self._ranks.size
+            if state.get("step_samples", size) != size and self._ranks.rank == 0:
                 warn(
                     f"the checkpoint has {state['step_samples']} samples per step instead of "
                     f"{size}. Its step is kept, so its epoch may repeat or omit samples"
@@ -178,7 +177,7 @@ class Site:
     @property
     def rank(self) -> int:
         """This process's rank in its launch. Use it to choose the process that saves and prints."""
-        return self._driver.turn.rank if self._launch.has_backend else self._launch.world.rank
+        return self._driver.progress.turn.rank if self._launch.has_backend else self._ranks.rank
 
     @property
     def session(self) -> Session | None:
@@ -302,8 +301,8 @@ class Site:
             value: A number, or another small value that JSON can represent.
             name: Distinguishes the calls of one step.
         """
-        if len(json.dumps([name, value])) > _MAX_AGREED_BYTES:
-            raise ConfigError(f"agree() takes at most {_MAX_AGREED_BYTES} bytes of JSON")
+        if len(json.dumps([name, value])) > MAX_AGREED_BYTES:
+            raise ConfigError(f"agree() takes at most {MAX_AGREED_BYTES} bytes of JSON")
         if (
             self.finished
             and not self._launch.has_backend
@@ -497,10 +496,7 @@ class Site:
             if self.rank == 0 and any(
                 isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()
             ):
-                warn(
-                    "SyncBatchNorm communicates in every step; use BatchNorm, or give it a "
-                    "process group within each site"
-                )
+                warn("SyncBatchNorm communicates in every step; use BatchNorm")
         if self._driver.precedes_optimizer or self._uses_loss or self._options.max_norm:
             self._hooks.append(
                 replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step))
@@ -549,7 +545,7 @@ class Site:
 
     def _agree(self, value: _Value, name: str) -> _Value:
         with self._communicating():
-            if self._launch.has_backend:
+            if self._launch.world is not self._ranks:
                 return cast(_Value, self._launch.world.broadcast(value))
             return cast(_Value, self._driver.agree(name, value))
 

@@ -6,7 +6,7 @@ from typing import Any
 from ..._ffi._native import MethodFlag, Role, StepFlag
 from ..._session import method_flags
 from ._backend_job import BackendJob
-from ._batches import Batch, Turn
+from ._batches import Batch
 from ._driver import Driver
 from ._job import Job, Result, Script
 from ._launch import Launch
@@ -35,9 +35,8 @@ class SiteDriver(Driver):
             job = BackendJob(script, model, launch.world.size)
         else:
             if MethodFlag.LOOKAHEAD in method:
-                method &= (
-                    ~MethodFlag.GRADIENTS
-                )  # between independent sites, it is never synchronous
+                # Between independent sites, `auto` is never synchronous.
+                method &= ~MethodFlag.GRADIENTS
             model = SiteModel(script, method)
             job = SiteJob(script, model, self.reports, self._leaving_deadline_s)
         super().__init__(script, model, job, MethodFlag.GRADIENTS in method)
@@ -53,11 +52,6 @@ class SiteDriver(Driver):
         if self.model.step is None or self.is_finished:
             return self.progress.samples
         return min(self.progress.samples, self.model.step * self.batch_size)
-
-    @property
-    def turn(self) -> Turn:
-        """This process's place among those that take whole batches from one order."""
-        return self.progress.turn
 
     @property
     def is_finished(self) -> bool:

@@ -74,6 +74,7 @@ class Network:
             "GROUP_WORLD_SIZE": len(self.nodes),
             "MASTER_ADDR": LOOPBACK,
             "MASTER_PORT": listener.getsockname()[1],
+            "TORCHELASTIC_RESTART_COUNT": max(member.restarts for member in self._members),
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "TACIT_SITES": len(self.sites),
         }

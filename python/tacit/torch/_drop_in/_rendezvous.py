@@ -29,6 +29,7 @@ class Member(NamedTuple):
     node_rank: int | None  # that the user has chosen
     local_rank: int
     local_size: int
+    restarts: int
     host: str
     address: str  # of its gateway, if it has one
     port: int = 0
@@ -53,6 +54,7 @@ class Rendezvous:
             node_rank=node.rank,
             local_rank=int(os.environ["LOCAL_RANK"]),
             local_size=int(os.environ["LOCAL_WORLD_SIZE"]),
+            restarts=int(os.environ.get("TORCHELASTIC_RESTART_COUNT", 0)),
             host=socket.gethostname(),
             address=node.address,
         )

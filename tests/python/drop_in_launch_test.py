@@ -55,6 +55,23 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
     assert saved["optimizer"]["state"][0]["step"] == 100
 
 
+@pytest.mark.full
+def test_interrupting_the_first_machine_stops_the_others(tmp_path):
+    script = [EXAMPLE, "--samples=640", "--epochs=1000"]
+    with (
+        Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, *script) as first,
+        Machine(
+            tmp_path / "b", *LAUNCH, "--join", first.invitation(), *script, "--epochs=999"
+        ) as second,
+    ):
+        first.wait_for("epoch 0")
+        first.process.send_signal(signal.SIGINT)
+        assert "no file at saved.pt" in first.finish(128 + signal.SIGINT)
+        output = second.finish(128 + signal.SIGTERM)
+    assert "has been interrupted" in output
+    assert "has passed other arguments" in output
+
+
 def shared_files():
     return {str(path): path.read_text() for path in pathlib.Path().rglob("*") if path.is_file()}
 

@@ -453,7 +453,7 @@ def questionable(case):
         ("large", "with 0.04 MB per step"),
         ("buffers", "each site keeps its own"),
         ("far", "far from the mean"),
-        ("load", "has loaded weights that other sites lack"),
+        ("load", "resume at different steps"),
     ],
 )
 def test_warns_once(case, message):

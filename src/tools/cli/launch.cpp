@@ -195,6 +195,9 @@ void execute(const LaunchFlags& flags) {
   ensure_standard_streams();
   if (flags.agent) return launch::run_agent();
   launch::Settings settings = resolve_settings(flags);
+  if (settings.machines > 1 && settings.command.front().starts_with("python"))
+    fmt::print(stderr, "tacit: to run an unmodified DDP script over slow links, omit `{}`\n",
+               settings.command.front());
   const launch::Plan plan = launch::make_plan(settings);
   settings.min_ranks = resolve_min_ranks(flags, settings.command, plan.size);
   reject_unused_flags(flags, settings, plan);

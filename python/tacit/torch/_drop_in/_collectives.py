@@ -204,9 +204,9 @@ class Usage:
         self.calls = 0
 
     def count(self, operation: str, size: int) -> None:
+        self.calls += self.step > 0
         if not (self._warns and self.step):
             return
-        self.calls += 1
         location = script_location()
         streak = self._streaks.get(location)
         if streak is None or self.step > streak.last_step + 1:

@@ -42,7 +42,7 @@ class _Meter:
 
     def add(self, size: int) -> None:
         self._done += size
-        if self._reports and time.monotonic() > self._next_s:
+        if self._reports and (time.monotonic() > self._next_s or self._done == self._total):
             self._next_s = time.monotonic() + _PROGRESS_S
             inform(
                 f"copying {self._subject} from the first machine: {self._done / 1e6:,.1f} of "
@@ -94,6 +94,8 @@ def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int])
     rank = collectives.network.rank
     paths = [root, *root.rglob("*")] if rank == 0 else []
     own = sorted(_describe_file(path) for path in paths if path.is_file())
+    if rank == 0 and not own:
+        inform(f"--share has nothing to copy yet, because there is no file at {root}")
     listed = collectives.gather("the list of shared files", own, leaders)[0]
     files = [_File(*fields) for fields in listed]
     lacking = [file.name for file in files if rank > 0 and not _has_file(file)]
@@ -155,4 +157,5 @@ def _buckets(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
             if sum(one.nbytes for one in bucket) >= _PIECE_BYTES:
                 yield bucket
                 bucket = []
-    yield bucket
+    if bucket:
+        yield bucket

@@ -81,7 +81,7 @@ def _launch(arguments: argparse.Namespace) -> None:
     node = _find_job(arguments)
     if node.rank == 0:
         line = shlex.join(["tacit", "launch", "--join", str(node.invitation), *command])
-        _print(f"the job starts with {node.settings.nnodes} machines. To add one, run:\n  {line}")
+        _print(f"the job needs {node.settings.nnodes} machines. On each other one, run:\n  {line}")
     node.export()
     arguments.module = True
     arguments.training_script = "tacit.run"

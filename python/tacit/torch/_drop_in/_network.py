@@ -7,7 +7,7 @@ import itertools
 import socket
 import threading
 import time
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from ..._errors import Error, PeerLostError, inform
 from ..._ffi._tunnel import Tunnel
@@ -17,6 +17,13 @@ from ._rendezvous import DIAL_S, Rendezvous
 from ._settings import LOOPBACK, Node
 
 _FAILURE_S = 2  # for the cause of a failure to travel through rank 0
+
+
+class Failure(NamedTuple):
+    """Why a job stops."""
+
+    reason: str
+    is_final: bool = False  # the user has interrupted the first node, so no restart can succeed
 
 
 class Network:
@@ -31,6 +38,8 @@ class Network:
         nodes: The ranks of each node.
         sites: The ranks of each site.
         site: The index of this rank's site.
+        restarts: The most that any node has had.
+        failure: The first one that this rank has learned of.
     """
 
     def __init__(self, node: Node) -> None:
@@ -45,6 +54,8 @@ class Network:
         self.rank = rendezvous.rank
         self.size = len(self._members)
         self.settings = rendezvous.settings
+        self.restarts = max(member.restarts for member in self._members)
+        self.failure: Failure | None = None
         by_node = itertools.groupby(range(self.size), lambda rank: self._members[rank].node)
         self.nodes = [list(ranks) for _, ranks in by_node]
         self._node_of = [index for index, ranks in enumerate(self.nodes) for _ in ranks]
@@ -74,7 +85,7 @@ class Network:
             "GROUP_WORLD_SIZE": len(self.nodes),
             "MASTER_ADDR": LOOPBACK,
             "MASTER_PORT": listener.getsockname()[1],
-            "TORCHELASTIC_RESTART_COUNT": max(member.restarts for member in self._members),
+            "TORCHELASTIC_RESTART_COUNT": self.restarts,
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "TACIT_SITES": len(self.sites),
         }
@@ -99,10 +110,10 @@ class Network:
             wait(self._control.values(), timeout_s)
             for channel in self._control.values():
                 if channel.header:
-                    raise PeerLostError(channel.header[0]) from None
+                    self._raise(Failure(*channel.header))
             for rank, channel in self._control.items():
                 if channel.is_closed and channel.header is None:
-                    raise PeerLostError(self._describe_loss(rank)) from None
+                    self._raise(self._loss_of(rank))
 
     def await_cause(self) -> None:
         """After a connection has failed, raise PeerLostError if the cause arrives soon."""
@@ -110,16 +121,20 @@ class Network:
 
     def raise_lost(self, peer: int) -> NoReturn:
         self.await_cause()
-        raise PeerLostError(self._describe_loss(peer))
+        self._raise(self._loss_of(peer))
 
     def abort(self, error: BaseException) -> None:
         """Send the other ranks the reason for which this one exits."""
-        reason = str(error)
-        if not isinstance(error, PeerLostError):
-            reason = f"{self.name(self.rank)} has failed: {type(error).__name__}: {error}"
+        name = self.name(self.rank)
+        if isinstance(error, KeyboardInterrupt):
+            own = Failure(f"{name} has been interrupted", is_final=self._node == 0)
+        else:
+            cause = error.__context__ if isinstance(error, SystemExit) else None  # as with Hydra
+            own = Failure(f"{name} has failed: {type(cause or error).__name__}: {cause or error}")
+        self.failure = self.failure or own
         with self._lock:
             for channel in self._control.values():
-                channel.post([reason])
+                channel.post(self.failure)
         time.sleep(_FAILURE_S / 4)
 
     def close(self) -> None:
@@ -132,8 +147,12 @@ class Network:
         for channel in self._control.values():
             channel.socket.close()
 
-    def _describe_loss(self, rank: int) -> str:
-        return f"{self.name(rank)} has exited, or has been unreachable for two minutes"
+    def _raise(self, failure: Failure) -> NoReturn:
+        self.failure = self.failure or failure
+        raise PeerLostError(self.failure.reason) from None
+
+    def _loss_of(self, rank: int) -> Failure:
+        return Failure(f"{self.name(rank)} has exited, or has been unreachable for two minutes")
 
     def _dial(self, node: int, timeout_s: float = REPLY_S) -> socket.socket:
         leader = self._members[self.nodes[node][0]]

@@ -3,14 +3,16 @@
 import argparse
 import os
 import runpy
+import shlex
+import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from ..._errors import ConfigError, Error, PeerLostError, inform
+from ..._errors import ConfigError, Error, PeerLostError, inform, warn
 from ._collectives import Collectives
 from ._copies import copy_files
 from ._intercept import install
-from ._network import Network
+from ._network import Failure, Network
 from ._settings import (
     DEFAULT_PORT,
     Invitation,
@@ -33,15 +35,23 @@ def main() -> None:
     add_arguments(parser)
     add_script_arguments(parser)
     arguments = parser.parse_args()
+    launcher = os.getppid()
     try:
         check_script(arguments.script, arguments.module)
-        network = Network(Node.inherit() or _node_of_torchrun(arguments))
+        launched = Node.inherit()
+        network = Network(launched or _node_of_torchrun(arguments))
     except Error as error:
         sys.exit(f"tacit: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
     try:
-        run_in_job(network, lambda: run_script(arguments))
-    except PeerLostError as error:  # this rank's traceback would only distract
-        sys.exit(f"tacit: {error}")
+        run_in_job(network, lambda: run_script(arguments), arguments.arguments)
+    except (PeerLostError, KeyboardInterrupt, SystemExit) as error:  # these need no traceback
+        failure = network.failure or Failure(str(error))
+        print(f"tacit: {failure.reason}", file=sys.stderr, flush=True)
+        if failure.is_final and launched and launched.rank != 0:
+            os.kill(launcher, signal.SIGTERM)
+        sys.exit(error.code if isinstance(error, SystemExit) else 1)
 
 
 def run_script(arguments: argparse.Namespace) -> None:
@@ -58,7 +68,9 @@ def run_script(arguments: argparse.Namespace) -> None:
             raise
 
 
-def run_in_job(network: Network, script: Callable[[], object]) -> None:
+def run_in_job(
+    network: Network, script: Callable[[], object], arguments: Sequence[str] = ()
+) -> None:
     """Run a script as one rank, and wait for the others. If it fails, so do they."""
     os.environ.update(network.environment())
     if network.settings.nodes_per_site == 1:
@@ -68,10 +80,11 @@ def run_in_job(network: Network, script: Callable[[], object]) -> None:
     if network.rank == ranks[0]:
         inform(
             f"this is site {network.site} of {len(network.sites)}, with {len(ranks)} of the job's "
-            f"{network.size} ranks"
+            f"{network.size} ranks" + (f" (restart {network.restarts})" if network.restarts else "")
         )
     training = Training(Collectives(network))
     try:
+        _compare_arguments(training.collectives, arguments)
         copy_files(training.collectives)
         install(training)
         script()
@@ -81,6 +94,13 @@ def run_in_job(network: Network, script: Callable[[], object]) -> None:
         training.close()
         raise
     network.close()
+
+
+def _compare_arguments(collectives: Collectives, own: Sequence[str]) -> None:
+    """Only point out a difference, because paths may differ."""
+    first = collectives.gather("the script's arguments", own)[0]
+    if first != list(own) and os.environ["LOCAL_RANK"] == "0":
+        warn(f"the first machine has passed other arguments to the script: {shlex.join(first)}")
 
 
 def _node_of_torchrun(arguments: argparse.Namespace) -> Node:

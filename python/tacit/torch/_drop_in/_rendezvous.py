@@ -94,7 +94,9 @@ class Rendezvous:
         deadline_s = time.monotonic() + _TIMEOUT_S
         while len(nodes) < self.settings.nnodes or self._node.name not in nodes:
             if time.monotonic() > deadline_s:
-                raise TimeoutError(f"only {len(nodes)} of {self.settings.nnodes} nodes have joined")
+                raise TimeoutError(
+                    f"only {len(nodes)} of {self.settings.nnodes} machines have joined"
+                )
             with contextlib.suppress(queue.Empty):
                 channel, address, fields = gateway.applicants.get(timeout=POLL_S)
                 member = Member(*fields)
@@ -104,7 +106,7 @@ class Rendezvous:
             before = len(nodes)
             nodes = _complete_nodes([self._own, *joined])[: self.settings.nnodes]
             if len(nodes) > max(before, 1):
-                inform(f"{len(nodes)} of {self.settings.nnodes} nodes have joined")
+                inform(f"{len(nodes)} of {self.settings.nnodes} machines have joined")
         self.members = _in_rank_order([one for one in (self._own, *joined) if one.node in nodes])
         for rank, member in enumerate(self.members[1:], 1):
             self.control[rank] = joined[member]
@@ -114,7 +116,7 @@ class Rendezvous:
     def _refuse_others(self, gateway: Gateway) -> None:
         while True:
             channel = gateway.applicants.get().channel
-            channel.send(f"the job is running with all of its {self.settings.nnodes} nodes")
+            channel.send(f"the job is running with all of its {self.settings.nnodes} machines")
             channel.socket.close()
 
 
@@ -127,10 +129,10 @@ def keep_trying(
     while True:
         try:
             return action(tunnel.connect(first.host, first.port, DIAL_S))
-        except ConfigError as error:
+        except ConfigError:
             raise ConfigError(
-                f"the job at {first.address} has refused this machine. Use the invitation that "
-                f"its first machine has printed last ({error})"
+                f"the job at {first.address} has refused this machine. Use the invitation or "
+                "secret that its first machine has now, and the same version of tacit"
             ) from None
         except (PeerLostError, TimeoutError) as error:
             waited_s = time.monotonic() - begin_s

@@ -185,7 +185,8 @@ class Training:
         self.collectives.run("the end of the script")
         if self._backward_passes and not (self._parts or self.usage.step):
             raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
-        if self.collectives.network.rank == 0:
+        network = self.collectives.network
+        if network.rank == network.sites[network.site][0]:
             self._summarize()
         self.close()
 
@@ -275,8 +276,8 @@ class Training:
         """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
         if self._loads and self.ranks.rank == 0:
             warn(
-                "this site has loaded weights that other sites lack, so all now have those of rank "
-                "0. If the script resumes, the sites may be at different steps. "
+                "the weights that this site has loaded differ from another site's, so all continue "
+                "from rank 0's. That is harmless unless they resume at different steps. "
                 f"{_SHARE_HINT}"
             )
 
@@ -314,7 +315,7 @@ class Training:
         plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
         inform(
             f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which this site waited "
-            f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.2g} "
+            f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.1f} "
             "collective calls per step" + (f". The last plan: {plans}" if plans else "")
         )
 

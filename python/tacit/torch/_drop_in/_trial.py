@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import torch
 
-from ..._errors import ConfigError, Error, inform, warn
+from ..._errors import ConfigError, Error, inform
 from ._settings import LOOPBACK, Settings, add_script_arguments, check_script
 
 _WINDOWS = 10  # the final loss is the mean over the last one
@@ -40,8 +40,9 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     if abs(len(ddp.losses) - len(tacit.losses)) > 0.05 * len(ddp.losses):
-        warn(
-            "the runs took different numbers of steps. If one has resumed from the other's "
+        sys.exit(
+            f"tacit: DDP took {len(ddp.losses)} steps, but tacit {len(tacit.losses)}. Turn off "
+            "early stopping. If one run has resumed from the other's "
             "checkpoint, put {run} in the script's output path"
         )
     link = f"{arguments.mbit:g} Mbit/s"
@@ -49,7 +50,7 @@ def main() -> None:
         "DDP, unlimited link": ddp,
         f"tacit, {link}": tacit,
         f"DDP, {link} (estimate)": _on_link(ddp, arguments),
-        "one node (estimate)": ddp._replace(times_s=[arguments.nnodes * s for s in ddp.times_s]),
+        "one machine (estimate)": ddp._replace(times_s=[arguments.nnodes * s for s in ddp.times_s]),
     }
     print(f"\n{'':<32}{'steps':>8}{'training loss':>15}{'seconds':>10}")
     for name, run in runs.items():
@@ -57,8 +58,9 @@ def main() -> None:
     chart = arguments.output / "loss.svg"
     _draw(runs, chart)
     print(
-        "\nThe first two rows are measured, without latency. The estimates add DDP's transfers to"
-        f"\nits steps, or let one node compute all batches in turn. Chart: {chart}"
+        "\nThe loss is the first optimizer's, over the last tenth of the steps. The first two rows"
+        "\nare measured, without latency. The estimates add DDP's transfers to its steps, or let"
+        f"\none machine compute all batches in turn. Chart: {chart}"
     )
 
 

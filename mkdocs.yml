@@ -67,7 +67,7 @@ nav:
       - Benchmarks: results/benchmarks.md
       - Paper reproductions: results/papers.md
   - Reference:
-      - DDP jobs: reference/ddp.md
+      - DDP jobs: reference/ddp-jobs.md
       - Python API: reference/python.md
       - Site behavior: reference/sites.md
       - C and C++ API: reference/c.md

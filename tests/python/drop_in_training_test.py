@@ -228,7 +228,7 @@ PAPERS = {
     ),
     "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
     "adpsgd": functools.partial(papers.adpsgd, initial_period=4, sampling_steps=15),
-    'gradients = "two_means"\nschedule = "never"': papers.a2sgd,
+    'gradients = "two_means"\nschedule = "every(64)"': papers.a2sgd,
 }
 
 

@@ -61,7 +61,7 @@ typedef enum tacit_pass_kind {
   /* update = factor * row weights * change
    * residual = decay * residual + update
    * encode residual + lead * update into `own`, and subtract the decoded message from the residual
-   * drift = keep * (drift + update - mean + own + share * residual)
+   * drift = keep * (drift + update - mean) + own + share * residual
    * change = 0 */
   TACIT_PASS_SEND = 0,
   /* residual = residual + own

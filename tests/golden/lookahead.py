@@ -63,8 +63,7 @@ class UpdateScale:
         projections = u @ directions.T
         self.own = 0.98 * self.own + (projections**2).sum() / nodes
         self.common = 0.98 * self.common + (projections.mean(axis=0) ** 2).sum()
-        if self.restores_length:
-            self.diversity = np.clip(self.own / self.common, 1, nodes)
+        self.diversity = np.clip(self.own / self.common, 1, nodes)
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
@@ -102,15 +101,18 @@ class LookaheadRun(Run):
         codec = self.averagers[0]
         keys = self.keys(step, AVERAGE)
         period = self.recipe.delay
-        diversity = 1 + (self.scale.diversity - 1) * np.clip(self.committed / 9, 1, 19)
-        s = F32(self.scale.gain * np.sqrt(np.minimum(diversity, self.n)))
+        diversity = self.scale.diversity
+        s = F32(self.scale.gain * (diversity**0.5 if self.scale.restores_length else 1))
+        k = min((self.n / diversity - 1) / (self.n - 1), 0.5)
+        w = period**-0.5 * diversity**-0.25
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0
         u = s * change
         q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)
         codec.residual -= c * u
-        ahead = u + F32(1 / self.n) * codec.residual + self.x0 + F32(1 / period**0.5) * q
-        self.x = self.x0 = self.anchor + bfloat16((ahead - self.anchor) / 2)
+        share = F32((1 - k) * float(F32(1 / self.n)))
+        ahead = F32(k) * (u + self.x0) + share * codec.residual + F32((1 - k) * w) * q
+        self.x = self.x0 = self.anchor + bfloat16(ahead - F32(k) * self.anchor)
 
         change = change.astype(float)
         product = (change * self.previous_change).sum(1, keepdims=True)

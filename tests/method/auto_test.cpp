@@ -499,20 +499,22 @@ TEST(Auto, RejectsSettingsThatItCannotAdapt) {
 
 TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers) {
   UpdateScale adam(true), coherent(true), sgd(false);
-  adam.observe({1, 1, 0.25}, 4);
-  coherent.observe({1, 1, 1}, 4);
-  sgd.observe({1, 1, 0.25}, 4);
-  EXPECT_EQ(adam.factor(1, 4), 2);
-  EXPECT_EQ(coherent.factor(1, 4), 1);
-  EXPECT_EQ(sgd.factor(1, 4), 1);
+  adam.observe({1, 1, 0.25});
+  coherent.observe({1, 1, 1});
+  sgd.observe({1, 1, 0.25});
+  EXPECT_EQ(adam.factor(4), 2);
+  EXPECT_EQ(coherent.factor(4), 1);
+  EXPECT_EQ(sgd.factor(4), 1);
 }
 
-TEST(UpdateScale, LengthensPersistentUpdatesUpToIndependentOnes) {
-  UpdateScale scale(true);
-  scale.observe({1, 1.25, 1}, 4);
-  EXPECT_EQ(scale.factor(0, 4), scale.factor(1, 4));
-  EXPECT_EQ(scale.factor(5, 4), 1.5);
-  EXPECT_EQ(scale.factor(100, 4), 2);
+TEST(UpdateScale, EstimatesTheCorrelationOfTwoNodes) {
+  // Four unit vectors with correlation r have a mean whose squared length is (1 + 3 r) / 4.
+  for (const double correlation : {-0.2, 0.0, 0.3, 1.0}) {
+    UpdateScale scale(false);
+    scale.observe({1, 1, (1 + 3 * correlation) / 4});
+    EXPECT_NEAR(scale.correlation(4), std::max(0.0, correlation), 1e-12);
+  }
+  EXPECT_EQ(UpdateScale(false).correlation(4), 1) << "before the first round";
 }
 
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.

@@ -58,26 +58,26 @@ double TakeChange(tacit_piece tile, float weight, float decay) {
       });
 }
 
-// Removes the lead from the residual, and restores the model with the update and its share of the residual.
-void RestoreModel(tacit_piece tile, float factor, float lead, float share) {
+// Removes the lead from the residual, and sets the model to a mix of its updated value and the residual.
+void RestoreModel(tacit_piece tile, float factor, float lead, float share, float keep) {
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     hwy::Prefetch(tile.residual + tile.size + i);
     const auto update = scaled(d, factor, hn::LoadU(d, tile.model + i));
     const auto residual = hn::Sub(hn::LoadU(d, tile.residual + i), scaled(d, lead, update));
-    const auto step = hn::Add(update, scaled(d, share, residual));
-    hn::StoreU(hn::Add(step, load_start(d, tile, i)), d, tile.model + i);
+    const auto kept = scaled(d, keep, hn::Add(update, load_start(d, tile, i)));
+    hn::StoreU(hn::Add(kept, scaled(d, share, residual)), d, tile.model + i);
     hn::StoreU(residual, d, tile.residual + i);
   });
 }
 
-// Keeps a fraction of the model's distance from the shared model, rounded to the nearest even bfloat16.
+// Completes the mix with the shared model, and rounds the distance from that to the nearest even bfloat16.
 void PullModel(tacit_piece tile, float keep) {
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     const hn::RebindToUnsigned<decltype(d)> du;
     const hn::Rebind<std::uint16_t, decltype(d)> narrow;
     hwy::Prefetch(tile.shared + tile.size + i);
     const auto shared = hn::LoadU(d, tile.shared + i);
-    const auto bits = hn::BitCast(du, scaled(d, keep, hn::Sub(hn::LoadU(d, tile.model + i), shared)));
+    const auto bits = hn::BitCast(du, hn::Sub(hn::LoadU(d, tile.model + i), scaled(d, keep, shared)));
     const auto is_odd = hn::And(hn::ShiftRight<16>(bits), hn::Set(du, 1));
     const auto drift = hn::ShiftRight<16>(hn::Add(bits, hn::Add(is_odd, hn::Set(du, 0x7FFF))));
     hn::StoreU(hn::TruncateTo(narrow, drift), narrow, tile.drift + i);
@@ -138,7 +138,7 @@ double send_tile(const tacit_pass& pass, const tacit_piece& tile) {
   take_samples(pass, tile);
   weight_rows({pass.matrices, pass.matrix_count}, tile, multiple);
   for (const tacit_sparse_term& term : own) encode_blocks(term, tile.first, {tile.residual, tile.size});
-  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass.factor, pass.lead, pass.share);
+  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass.factor, pass.lead, pass.share, pass.keep);
   add_terms(own, tile.first, {tile.model, tile.size});
   add_terms({pass.mean, pass.mean_count}, tile.first, {tile.shared, tile.size});
   HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);

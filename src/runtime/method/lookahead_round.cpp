@@ -12,24 +12,33 @@ void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
-// The lead hides the time that an element waits to be sent, so dense messages have none. A node's message
-// predicts the mean that is in flight, but that of a long period is mostly its own noise.
+// The lead hides the time that an element waits to be sent, so dense messages have none.
+//
+// A node's drift and message predict the mean that is in flight only as far as the nodes' updates agree. The
+// rest is its own noise, as is most of a long period's message.
 LookaheadRound::Weights LookaheadRound::planned_weights() const {
-  constexpr float kept_drift = 0.5F;
+  constexpr double max_kept_drift = 0.5;
   constexpr double max_lead_steps = 9;  // for a momentum of 0.9; more is less stable, and no better
+  const int nodes = node_.engine.size();
+  const UpdateScale& scale = scalars_.scale();
   const DelayTiming& timing = node_.schedule.delay_timing();
-  const auto steps = static_cast<float>(is_delayed_ ? timing.due_step - timing.sent_step
-                                                    : std::max(1L, node_.schedule.period()));
-  const float rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
+  const auto steps = static_cast<double>(is_delayed_ ? timing.due_step - timing.sent_step
+                                                     : std::max(1L, node_.schedule.period()));
   const double mean_wait = static_cast<double>(all_reduce_.next_format().group_size - 1) / 2;
   const double max_lead = std::min(mean_wait, max_lead_steps) / steps;
-  return {
-      .factor = scalars_.scale().factor(samples_.committed_updates() / max_lead_steps, node_.engine.size()),
-      .decay = static_cast<float>(node_.method.global_codec->error_decay),
-      .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
-      .share = all_reduce_.own_share(),
-      .keep = is_delayed_ ? kept_drift : 0,
-      .lookahead = rounds_in_flight / std::sqrt(steps)};
+  Weights weights{.factor = scale.factor(nodes),
+                  .decay = static_cast<float>(node_.method.global_codec->error_decay),
+                  .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
+                  .lookahead = 0};
+  if (!is_delayed_) return weights;
+
+  const double keep = std::min(scale.correlation(nodes), max_kept_drift);
+  const double rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
+  const double lookahead = rounds_in_flight / std::sqrt(steps * std::sqrt(scale.diversity(nodes)));
+  weights.keep = static_cast<float>(keep);
+  weights.share = static_cast<float>((1 - keep) * all_reduce_.own_share());
+  weights.lookahead = static_cast<float>((1 - keep) * lookahead);
+  return weights;
 }
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
@@ -90,9 +99,12 @@ double LookaheadRound::joining_bits() {
 void LookaheadRound::commit_sparse_update(double bits) {
   const double now_s = node_.engine.now();
   const bool encodes = bits >= codec::sparse::min_bits;
-  if (encodes) all_reduce_.begin(bits, Slicing::none);
-  const bool is_accepted =
-      accepts(take_update({.decay = withholds_ ? 1.0F : 0.0F, .lookahead = encodes ? 1.0F : 0.0F}));
+  Weights weights{.decay = withholds_ ? 1.0F : 0.0F};
+  if (encodes) {
+    all_reduce_.begin(bits, Slicing::none);
+    weights.lookahead = 0;
+  }
+  const bool is_accepted = accepts(take_update(weights));
   scalars_.open({});
   withholds_ = is_accepted && (withholds_ || scalars_.weight() > 0);
   if (!is_accepted || scalars_.weight() == 0) return;
@@ -108,7 +120,7 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   using Terms = SparseAllReduce::Terms;
   if (scalars_.next_weight() == 0) weights = {.factor = 0};
   tacit_pass pass =
-      make_pass(TACIT_PASS_SEND, weights.lookahead > 0 ? all_reduce_.next_terms(weights.lookahead) : Terms(),
+      make_pass(TACIT_PASS_SEND, weights.lookahead ? all_reduce_.next_terms(*weights.lookahead) : Terms(),
                 has_mean_ ? all_reduce_.mean_terms() : Terms());
   pass.factor = weights.factor;
   pass.decay = weights.decay;

@@ -1,5 +1,7 @@
 #pragma once
 
+#include <optional>
+
 #include "method/average.h"
 #include "method/sparse_all_reduce.h"
 #include "method/update_samples.h"
@@ -37,7 +39,7 @@ class LookaheadRound final : public Average {
   // The weights of TACIT_PASS_SEND. The defaults only move the change to the residual.
   struct Weights {
     float factor = 1, decay = 1, lead = 0, share = 0, keep = 0;
-    float lookahead = 0;  // of the own message; if 0, none is encoded
+    std::optional<float> lookahead = std::nullopt;  // of the own message, if one is encoded
   };
 
   void begin_message();

@@ -5,12 +5,17 @@
 
 namespace tacit {
 
-// Under a steady gradient, momentum averages out most of the noise by which the optimizer has divided, so the
-// updates agree more than the gradients do.
-float UpdateScale::factor(double persistence, int nodes) const {
-  constexpr double max_noise_reduction = 19;  // by a momentum of 0.9
-  const double diversity = 1 + (diversity_ - 1) * std::clamp(persistence, 1.0, max_noise_reduction);
-  return static_cast<float>(gain_ * std::sqrt(std::min<double>(diversity, nodes)));
+double UpdateScale::diversity(int nodes) const {
+  if (!(own_energy_ > mean_energy_)) return 1;
+  return own_energy_ < nodes * mean_energy_ ? own_energy_ / mean_energy_ : nodes;
+}
+
+double UpdateScale::correlation(int nodes) const {
+  return nodes > 1 ? (nodes / diversity(nodes) - 1) / (nodes - 1) : 1;
+}
+
+float UpdateScale::factor(int nodes) const {
+  return static_cast<float>(restores_length_ ? gain_ * std::sqrt(diversity(nodes)) : gain_);
 }
 
 std::array<double, UpdateScale::projections> UpdateScale::project(std::span<const float> samples, Key key) {
@@ -41,7 +46,7 @@ std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double
   return {sums[0] / contributors, sums[1] / contributors, of_sum / (contributors * contributors)};
 }
 
-bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
+bool UpdateScale::observe(const std::array<double, 3>& energies) {
   constexpr double length_decay = 0.98, usual_decay = 0.95;
   constexpr double unstable_growth = 16, back_off = 0.5, recovery = 1.01, min_gain = 1.0 / 16;
   const auto [energy, own, mean] = energies;
@@ -49,10 +54,6 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, int nodes) {
 
   own_energy_ = length_decay * own_energy_ + own;
   mean_energy_ = length_decay * mean_energy_ + mean;
-  if (restores_length_ && own_energy_ > 0) {
-    const double diversity = own_energy_ < nodes * mean_energy_ ? own_energy_ / mean_energy_ : nodes;
-    diversity_ = std::max(diversity, 1.0);
-  }
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
   gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);
@@ -66,7 +67,6 @@ void UpdateScale::serialize(Archive& base) {
   PrefixedArchive archive(base, "rescale.");
   archive.scalar("own_energy", own_energy_);
   archive.scalar("mean_energy", mean_energy_);
-  archive.scalar("diversity", diversity_);
   archive.scalar("usual_energy", usual_energy_);
   archive.scalar("gain", gain_);
 }

@@ -22,8 +22,12 @@ class UpdateScale {
 
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
-  // `persistence` is how many times longer the updates keep their direction than momentum explains.
-  [[nodiscard]] float factor(double persistence, int nodes) const;
+  [[nodiscard]] float factor(int nodes) const;
+  // Returns the squared ratio of the updates' length to that of their mean, from 1 to `nodes`.
+  [[nodiscard]] double diversity(int nodes) const;
+  // Returns the correlation of two nodes' updates, from 0 to 1.
+  [[nodiscard]] double correlation(int nodes) const;
+
   struct Update {
     double squared_norm = 0;
     std::array<double, UpdateScale::projections> projections = {};
@@ -35,13 +39,12 @@ class UpdateScale {
   // Returns the energy of the updates, of their projections and of the projections' mean, each per node.
   static std::array<double, 3> energies(std::span<const double> sums, double contributors);
   // Returns whether the factor has backed off.
-  bool observe(const std::array<double, 3>& energies, int nodes);
+  bool observe(const std::array<double, 3>& energies);
   void serialize(Archive& archive);
 
  private:
   const bool restores_length_;
   double own_energy_ = 0, mean_energy_ = 0;  // moving sums
-  double diversity_ = 1;                     // their ratio
   double usual_energy_ = 0;                  // moving average of the whole updates' energy
   double gain_ = 1;
 };

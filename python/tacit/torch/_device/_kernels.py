@@ -48,7 +48,7 @@ class TensorKernels:
             for term in update.own:
                 if overlap(piece.span, term.span):
                     self.encode(term.covering(piece.span), piece.residual)
-            self.restore_model(piece, update.factor, update.lead, update.share)
+            self.restore_model(piece, update)
             self.add_all(update.own, piece.span, piece.model)
             self.add_all(update.mean, piece.span, piece.shared)
             self.pull_model(piece, update.keep)
@@ -70,15 +70,15 @@ class TensorKernels:
         piece.residual.mul_(decay).add_(change, alpha=multiple)
         return change.dot(change)
 
-    def restore_model(self, piece: Piece, factor: float, lead: float, share: float) -> None:
-        """Remove the lead from the residual, and restore the model with a share of the rest."""
-        update = piece.model.mul_(factor)
-        piece.residual.sub_(update, alpha=lead)
-        update.add_(piece.residual, alpha=share).add_(piece.start())
+    def restore_model(self, piece: Piece, update: Update) -> None:
+        """Remove the lead from the residual, and mix the rest with the updated model."""
+        scaled = piece.model.mul_(update.factor)
+        piece.residual.sub_(scaled, alpha=update.lead)
+        scaled.add_(piece.start()).mul_(update.keep).add_(piece.residual, alpha=update.share)
 
     def pull_model(self, piece: Piece, keep: float) -> None:
-        """Keep a fraction of the model's distance from the shared model."""
-        piece.drift.copy_(piece.model.sub_(piece.shared).mul_(keep))
+        """Complete the mix with the shared model."""
+        piece.drift.copy_(piece.model.sub_(keep * piece.shared))
         torch.add(piece.shared, piece.drift, out=piece.model)
 
     def encode(self, term: Term, values: torch.Tensor) -> None:

@@ -15,7 +15,7 @@ import triton.language as tl
 from . import _terms
 from ._kernels import TensorKernels
 from ._terms import Term, ceil_div
-from ._update import Piece
+from ._update import Piece, Update
 
 _GROUPS, _SCALE_BYTES = tl.constexpr(_terms.GROUPS), tl.constexpr(_terms.SCALE_BYTES)
 _LANES = tl.constexpr(triton.next_power_of_2(_terms.GROUPS))
@@ -31,8 +31,9 @@ class TritonKernels(TensorKernels):
         _launch_on_piece(take_change, piece, squares, float(multiple), float(decay))
         return squares.sum()
 
-    def restore_model(self, piece: Piece, factor: float, lead: float, share: float) -> None:
-        _launch_on_piece(restore_model, piece, float(factor), float(lead), float(share))
+    def restore_model(self, piece: Piece, update: Update) -> None:
+        weights = update.factor, update.lead, update.share, update.keep
+        _launch_on_piece(restore_model, piece, *map(float, weights))
 
     def pull_model(self, piece: Piece, keep: float) -> None:
         _launch_on_piece(pull_model, piece, float(keep))
@@ -91,12 +92,12 @@ def take_change(model, shared, residual, drift, size, squares, multiple, decay):
 
 
 @_kernel
-def restore_model(model, shared, residual, drift, size, factor, lead, share):
+def restore_model(model, shared, residual, drift, size, factor, lead, share, keep):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
     update = factor * tl.load(model + i, i < size, 0.0)
     held = tl.load(residual + i, i < size, 0.0) - lead * update
     start = _load_start(shared + i, drift + i, i < size)
-    tl.store(model + i, update + share * held + start, i < size)
+    tl.store(model + i, keep * (update + start) + share * held, i < size)
     tl.store(residual + i, held, i < size)
 
 
@@ -104,7 +105,7 @@ def restore_model(model, shared, residual, drift, size, factor, lead, share):
 def pull_model(model, shared, residual, drift, size, keep):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
     target = tl.load(shared + i, i < size, 0.0)
-    bits = (keep * (tl.load(model + i, i < size, 0.0) - target)).to(tl.int32, bitcast=True)
+    bits = (tl.load(model + i, i < size, 0.0) - keep * target).to(tl.int32, bitcast=True)
     rounded = (bits + (bits >> 16 & 1) + 0x7FFF) >> 16
     tl.store(drift + i, rounded.to(tl.int16), i < size)
     tl.store(model + i, target + (rounded << 16).to(tl.float32, bitcast=True), i < size)

@@ -251,13 +251,17 @@ def overflow_on_one_site(is_fused):
     model = DistributedDataParallel(wide_model())
     optimizer = adam(model.parameters(), fused=is_fused)
     scaler = torch.amp.GradScaler("cpu", init_scale=256)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
     for step in range(60):
         optimizer.zero_grad()
         loss = loss_of(lambda inputs: model(inputs).half().float(), step)
         scaler.scale(loss * (1e6 if dist.get_rank() == 1 and step in (0, 20) else 1)).backward()
         time.sleep(0.02)
         scaler.step(optimizer)
+        scale = scaler.get_scale()
         scaler.update()
+        if scaler.get_scale() >= scale:
+            scheduler.step()
         dist.all_reduce(loss)
     assert scaler.get_scale() == [256, 64][dist.get_rank()]
     return summary(model)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import datetime
+import socket
 import weakref
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -72,3 +73,16 @@ def _transfer(operation: Any, peer: int, data: torch.Tensor) -> Status:
         return Status.OK
     except RuntimeError:
         return Status.PEER_LOST
+
+
+def serve_store(port: int = 0) -> Any:
+    """Return a new TCPStore that listens only on loopback, unlike PyTorch's own."""
+    listener = socket.create_server(("127.0.0.1", port))
+    return cast(Any, dist).TCPStore(
+        *listener.getsockname(),
+        is_master=True,
+        wait_for_workers=False,
+        multi_tenant=True,  # PyTorch then reuses it for the same port
+        master_listen_fd=listener.detach(),
+        use_libuv=False,  # some builds of PyTorch lack it
+    )

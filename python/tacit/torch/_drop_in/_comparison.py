@@ -1,6 +1,8 @@
 """Compares the sites' learning rates and weights, without waiting for the link."""
 
+import collections
 import math
+from typing import TypeAlias
 
 import torch
 
@@ -11,7 +13,10 @@ from ._channel import Channel, wait
 from ._collectives import Collectives
 from ._group import pack, unpack
 
+_Ranges: TypeAlias = list[list[float]]  # each parameter group's lowest and highest recent rate
 _INTERVAL = 13  # steps; a prime, so that reports fall on all phases of a period
+_MAX_LAG = 7  # steps of a schedule; some scripts skip the scheduler after an overflow
+_LR_TOLERANCE = 1.01  # for a longer lag in a long run
 _SAMPLES = 128
 _SETTLING_STEPS = 100  # until the model has moved further than a few steps' noise
 _FAR = 0.5  # of the distance that training has covered
@@ -31,12 +36,14 @@ class Comparison:
         }
         self._initial = self._sample()
         self._buffers = replica.buffer_checksum()
-        self._sent: tuple[list[float], torch.Tensor] | None = None
+        self._lrs: collections.deque[list[float]] = collections.deque(maxlen=1 + _MAX_LAG)
+        self._sent: tuple[_Ranges, torch.Tensor] | None = None
         self._distance = 0.0
         self._limit = _FAR
 
     def after_step(self, step: int) -> None:
         """Now and then, read the previous reports and send the next."""
+        self._lrs.append(learning_rates(self._replica.optimizers[0]))
         if step % _INTERVAL:
             return
         if step == _INTERVAL and self._replica.buffer_checksum() != self._buffers:
@@ -45,7 +52,7 @@ class Comparison:
                 "learned values, such as a codebook, broadcast them every few hundred steps"
             )
         self._compare(step - _INTERVAL)
-        lrs = learning_rates(self._replica.optimizers[0])
+        lrs = [[min(group), max(group)] for group in zip(*self._lrs)]
         samples = self._sample()
         self._sent = lrs, samples
         for channel in self._channels.values():
@@ -73,13 +80,12 @@ class Comparison:
         samples = [own]
         for peer in self._channels:
             other_lrs, payload = self._receive(peer)
-            if not are_close(lrs, other_lrs):
+            if not _overlap(lrs, other_lrs):
                 raise Error(
-                    f"in step {step}, this site had the learning rates {lrs}, but "
+                    f"up to step {step}, this site had learning rates in the ranges {lrs}, but "
                     f"{self._collectives.network.name(peer)} had {other_lrs}. Pass the same "
                     "arguments on all machines. Weights differ slightly between sites, so "
-                    "all-reduce or broadcast any value that the schedule depends on. With "
-                    "GradScaler, step the scheduler even after an overflow"
+                    "all-reduce or broadcast any value that the schedule depends on"
                 )
             samples.append(torch.empty_like(own))
             unpack(payload, samples[-1:])
@@ -87,7 +93,7 @@ class Comparison:
             mean = torch.stack(samples).mean(0)
             self._distance = float((own - mean).norm() / (mean - self._initial).norm())
 
-    def _receive(self, peer: int) -> tuple[list[float], bytearray]:
+    def _receive(self, peer: int) -> tuple[_Ranges, bytearray]:
         channel = self._channels[peer]
         while not channel.has_message:
             if channel.is_closed:
@@ -117,3 +123,11 @@ def are_close(lrs: list[float], others: list[float]) -> bool:
     return len(lrs) == len(others) and all(
         math.isclose(lr, other, rel_tol=1e-5, abs_tol=1e-12) for lr, other in zip(lrs, others)
     )
+
+
+def _overlap(ranges: _Ranges, others: _Ranges) -> bool:
+    def meet(one: list[float], other: list[float]) -> bool:
+        (_, high), (low, _) = sorted([one, other])
+        return low <= _LR_TOLERANCE * high
+
+    return len(ranges) == len(others) and all(map(meet, ranges, others))

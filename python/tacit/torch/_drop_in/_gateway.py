@@ -6,12 +6,11 @@ import queue
 import socket
 import threading
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
-
-import torch.distributed as dist
+from typing import Any, NamedTuple
 
 from ..._errors import ConfigError, Error
 from ..._ffi._tunnel import Tunnel
+from .._device._group import serve_store
 from ._channel import Channel
 from ._settings import LOOPBACK, Node
 
@@ -104,20 +103,6 @@ def describe(connection: socket.socket) -> list[Any]:
     """Return a gateway's answer to `Request.DESCRIBE`, and close the connection."""
     with connection:
         return request(connection, Request.DESCRIBE).receive(REPLY_S)
-
-
-def serve_store() -> Any:
-    """Return a new TCPStore that listens only on loopback, unlike PyTorch's own."""
-    listener = socket.create_server((LOOPBACK, 0))
-    return cast(Any, dist).TCPStore(
-        LOOPBACK,
-        listener.getsockname()[1],
-        is_master=True,
-        wait_for_workers=False,
-        multi_tenant=True,  # torchrun's agent then reuses it
-        master_listen_fd=listener.detach(),
-        use_libuv=False,  # some builds of PyTorch lack it
-    )
 
 
 def in_background(function: Callable[..., object], *arguments: object) -> None:

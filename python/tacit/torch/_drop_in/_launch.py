@@ -18,7 +18,8 @@ from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 from ..._errors import ConfigError, Error
 from ..._ffi._tunnel import Tunnel
-from ._gateway import describe, serve_store
+from .._device._group import serve_store
+from ._gateway import describe
 from ._rendezvous import keep_trying
 from ._settings import (
     DEFAULT_PORT,

@@ -6,13 +6,14 @@ import sys
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 
 from ..._errors import ConfigError, warn
 from ..._session import Session
+from .._device._group import serve_store
 from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
 from ._options import Options, check_backend_options
@@ -76,17 +77,7 @@ def _init_process_group() -> None:
     port = int(os.environ.get("MASTER_PORT") or 0)
     store = None
     if serves_store and port and _has_loopback_master():
-        # PyTorch would listen on all interfaces, but it reuses a multi-tenant server on its port.
-        listener = socket.create_server(("127.0.0.1", port))
-        store = cast(Any, dist).TCPStore(
-            "127.0.0.1",
-            port,
-            is_master=True,
-            wait_for_workers=False,
-            multi_tenant=True,
-            master_listen_fd=listener.detach(),
-            use_libuv=False,  # some builds of PyTorch lack it
-        )
+        store = serve_store(port)
     dist.init_process_group("gloo")
     del store  # the group now keeps the server alive
 

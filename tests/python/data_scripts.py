@@ -5,6 +5,7 @@ import dataclasses
 import itertools
 import pathlib
 import random
+from unittest import mock
 
 import numpy as np
 import torch
@@ -13,6 +14,7 @@ from torch.utils import data
 
 import tacit.torch
 from sites import wait_until
+from tacit.torch._device._stopwatch import Stopwatch
 
 SAMPLES = 120
 TRAINING_SAMPLES = 96  # the others are held out
@@ -290,7 +292,9 @@ def train_as_site(directory, seed, index, min_sites, **options):
         return tacit.torch.Site(*arguments, min_sites=min_sites, **keywords, **options)
 
     jobs = itertools.count()
-    return [train(scenario, index, make_site) for scenario in generate(seed)]
+    # Equal step times keep the parts fixed. A change would not reach batches that are prefetched.
+    with mock.patch.object(Stopwatch, "stop", return_value=0.005):
+        return [train(scenario, index, make_site) for scenario in generate(seed)]
 
 
 def train_without_tacit(seed):

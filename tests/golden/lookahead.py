@@ -89,6 +89,7 @@ class LookaheadRun(Run):
         )
         self.previous_change = 0
         self.committed = 0
+        self.innovation = 0.1
 
     def step(self, step):
         self.local(step, "none")
@@ -102,21 +103,24 @@ class LookaheadRun(Run):
         keys = self.keys(step, AVERAGE)
         period = self.recipe.delay
         diversity = self.scale.diversity
-        s = F32(self.scale.gain * (diversity**0.5 if self.scale.restores_length else 1))
-        k = min((self.n / diversity - 1) / (self.n - 1), 0.5)
+        persistence = np.clip(0.1 / self.innovation, 1, 19)
+        length = np.minimum(1 + persistence * (diversity - 1), self.n) ** 0.5
+        s = F32(self.scale.gain * (length if self.scale.restores_length else 1))
+        r = min((self.n / diversity - 1) / (self.n - 1), 0.5)
         w = period**-0.5 * diversity**-0.25
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0
         u = s * change
         q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)
         codec.residual -= c * u
-        share = F32((1 - k) * float(F32(1 / self.n)))
-        ahead = F32(k) * (u + self.x0) + share * codec.residual + F32((1 - k) * w) * q
-        self.x = self.x0 = self.anchor + bfloat16(ahead - F32(k) * self.anchor)
+        share = F32((1 - r) * float(F32(1 / self.n)))
+        ahead = F32(r) * (u + self.x0) + share * codec.residual + F32((1 - r) * w) * q
+        self.x = self.x0 = self.anchor + bfloat16(ahead - F32(r) * self.anchor)
 
         change = change.astype(float)
         product = (change * self.previous_change).sum(1, keepdims=True)
         self.committed = 2 * product / ((change - self.previous_change) ** 2).sum(1, keepdims=True)
+        self.innovation = 0.98 * self.innovation + 0.02 / (1 + np.maximum(self.committed, 0))
         self.previous_change = change
         self.pending = q, change / self.lr_sum, keys.shared
         self.lr_sum = 0

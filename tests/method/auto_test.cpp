@@ -502,9 +502,17 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   adam.observe({1, 1, 0.25});
   coherent.observe({1, 1, 1});
   sgd.observe({1, 1, 0.25});
-  EXPECT_EQ(adam.factor(4), 2);
-  EXPECT_EQ(coherent.factor(4), 1);
-  EXPECT_EQ(sgd.factor(4), 1);
+  EXPECT_EQ(adam.factor(1, 4), 2);
+  EXPECT_EQ(coherent.factor(1, 4), 1);
+  EXPECT_EQ(sgd.factor(1, 4), 1);
+}
+
+TEST(UpdateScale, LengthensPersistentUpdatesUpToIndependentOnes) {
+  UpdateScale scale(true);
+  scale.observe({1, 1.25, 1});
+  EXPECT_EQ(scale.factor(0, 4), scale.factor(1, 4));
+  EXPECT_EQ(scale.factor(5, 4), 1.5);
+  EXPECT_EQ(scale.factor(100, 4), 2);
 }
 
 TEST(UpdateScale, EstimatesTheCorrelationOfTwoNodes) {
@@ -540,6 +548,22 @@ TEST(UpdateSamples, EstimateTheMovementToWhichMomentumHasCommitted) {
   EXPECT_EQ(committed_updates(-0.9F), 0) << "oscillating updates";
   EXPECT_LT(committed_updates(0.9F, 3), 0.5) << "a few large elements between the samples";
   EXPECT_EQ(UpdateSamples(1).committed_updates(), 0) << "before the first update";
+}
+
+// The first steps of a transformer all point the same way. Lengthened, they overshoot onto a plateau.
+TEST(UpdateSamples, OnlyALastingDirectionIsPersistent) {
+  UpdateSamples samples(100);
+  const auto repeat_update = [&](int rounds) {
+    for (int round = 0; round < rounds; ++round) {
+      tacit_pass pass{};
+      samples.request(pass);
+      std::fill_n(pass.samples, pass.sample_count, 1.0F);
+      samples.observe(100);
+    }
+    return samples.persistence();
+  };
+  EXPECT_LT(repeat_update(20), 1.3);
+  EXPECT_GT(repeat_update(200), 19);
 }
 
 TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {

@@ -99,6 +99,37 @@ def test_rounds_follow_the_reference(optimizer_name, period, group_size, batch_s
     assert_follows(reference, results, slice(period - 1, None, period))
 
 
+def train_apart(**options):
+    """Like `train`, with updates whose mean is zero, so that their diversity is the largest."""
+    model, (optimizer,) = make_script("sgd")
+    before = []
+    after = []
+    optimizer.register_step_post_hook(lambda *_: before.append(torch.cat([*model]).tolist()))
+    recipe = tacit.Recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
+    noise = torch.Generator().manual_seed(0)
+    with tacit.torch.Site(model, optimizer, recipe, batch_size=8, **options | site_options()):
+        for _ in range(ROUNDS):
+            for weights in model:
+                gradients = torch.randn(3, len(weights), generator=noise)
+                weights.grad = gradients[rank()] - gradients.mean(0)
+            optimizer.step()
+            after.append(torch.cat([*model]).tolist())
+    return before, after
+
+
+class DiverseSites(Sites):
+    def round(self, x):
+        return super().round(x, diversity=len(x) if self.q.any() else 1)
+
+
+@pytest.mark.parametrize("state_location", ["host", "device"])
+def test_sites_that_disagree_keep_none_of_their_drift(state_location):
+    results = job.run("update_rule_test.train_apart", 3, state_location=state_location)
+    compress = functools.partial(sparse, group_size=10)
+    reference = DiverseSites(torch.zeros(SIZE), torch.ones(3) / 3, 1, 10, compress)
+    assert_follows(reference, results, slice(None))
+
+
 class ScatteringSites(Sites):
     """Three sites that compress the mean again, and apply it a round later."""
 

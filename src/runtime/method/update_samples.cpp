@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <limits>
 
+#include "method/update_scale.h"
+
 namespace tacit {
 namespace {
 
@@ -41,6 +43,7 @@ void UpdateSamples::observe(double squared_norm) {
   const double uncorrelated = squared_distance / 2 + std::max(0.0, unexplained);
   const double resolution = std::numeric_limits<float>::epsilon() * energy;
   committed_updates_ = product > 0 ? product / std::max(uncorrelated, resolution) : 0;
+  innovation_ = UpdateScale::decay * innovation_ + (1 - UpdateScale::decay) / (1 + committed_updates_);
 }
 
 void UpdateSamples::clear() {
@@ -51,6 +54,7 @@ void UpdateSamples::clear() {
 void UpdateSamples::serialize(Archive& archive) {
   archive.buffer("latest_update", latest_);
   archive.scalar("committed_updates", committed_updates_);
+  archive.scalar("innovation", innovation_);
 }
 
 }  // namespace tacit

@@ -14,8 +14,13 @@ double UpdateScale::correlation(int nodes) const {
   return nodes > 1 ? (nodes / diversity(nodes) - 1) / (nodes - 1) : 1;
 }
 
-float UpdateScale::factor(int nodes) const {
-  return static_cast<float>(restores_length_ ? gain_ * std::sqrt(diversity(nodes)) : gain_);
+// Under a steady gradient, momentum averages out most of the noise by which the optimizer has divided, so the
+// updates agree more than the gradients do.
+float UpdateScale::factor(double persistence, int nodes) const {
+  if (!restores_length_) return static_cast<float>(gain_);
+  constexpr double max_noise_reduction = 19;  // by a momentum of 0.9
+  const double of_gradients = 1 + (diversity(nodes) - 1) * std::clamp(persistence, 1.0, max_noise_reduction);
+  return static_cast<float>(gain_ * std::sqrt(std::min<double>(of_gradients, nodes)));
 }
 
 std::array<double, UpdateScale::projections> UpdateScale::project(std::span<const float> samples, Key key) {
@@ -47,13 +52,13 @@ std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double
 }
 
 bool UpdateScale::observe(const std::array<double, 3>& energies) {
-  constexpr double length_decay = 0.98, usual_decay = 0.95;
+  constexpr double usual_decay = 0.95;
   constexpr double unstable_growth = 16, back_off = 0.5, recovery = 1.01, min_gain = 1.0 / 16;
   const auto [energy, own, mean] = energies;
   if (!(energy > 0) || !std::isfinite(energy)) return false;
 
-  own_energy_ = length_decay * own_energy_ + own;
-  mean_energy_ = length_decay * mean_energy_ + mean;
+  own_energy_ = decay * own_energy_ + own;
+  mean_energy_ = decay * mean_energy_ + mean;
 
   const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
   gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);

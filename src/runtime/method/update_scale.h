@@ -19,10 +19,12 @@ class UpdateScale {
  public:
   // The scalars that a round sums: the energy of the update, that of its projections, and the projections.
   static constexpr std::size_t projections = 4, scalars = 2 + projections;
+  static constexpr double decay = 0.98;  // of the estimates, per round
 
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
-  [[nodiscard]] float factor(int nodes) const;
+  // See UpdateSamples for `persistence`.
+  [[nodiscard]] float factor(double persistence, int nodes) const;
   // Returns the squared ratio of the updates' length to that of their mean, from 1 to `nodes`.
   [[nodiscard]] double diversity(int nodes) const;
   // Returns the correlation of two nodes' updates, from 0 to 1.

@@ -118,4 +118,4 @@ class Piece(NamedTuple):
 
     def start(self) -> torch.Tensor:
         """Return the model that the last pass has written, before any rounding to 16 bits."""
-        return self.shared + self.drift
+        return self.drift.float().add_(self.shared)

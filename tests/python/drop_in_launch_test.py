@@ -1,6 +1,7 @@
 """Tests the launchers of unmodified DDP scripts."""
 
 import contextlib
+import json
 import os
 import pathlib
 import re
@@ -17,8 +18,11 @@ import pytest
 import torch
 
 import drop_in
+import job
 from drop_in import EXAMPLE, Machine, free_port
 from job import PROGRAM
+from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
+from tacit.torch._drop_in._record import _Recorder
 
 ROOT = EXAMPLE.parents[1]
 LAUNCH = [PROGRAM, "launch"]
@@ -123,6 +127,30 @@ def test_torchrun_starts_sites(tmp_path):
     ):
         assert "this is site 1 of 2" in second.finish()
         assert "tacit: 15 steps" in first.finish()
+
+
+def record_overflows(directory):
+    """Train two optimizers on one constant loss, with two overflows."""
+    recorder = _Recorder()
+    observe_steps(recorder)
+    observe_skipped_steps(recorder)
+    weights = [torch.zeros(size, requires_grad=True) for size in (10, 1000)]
+    optimizers = [torch.optim.SGD([one], 0) for one in weights]
+    scaler = torch.amp.GradScaler("cpu")
+    for step in range(6):
+        scaler.scale(1 + torch.cat(weights).sum() * (1e38 if step in (1, 2) else 1)).backward()
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+            optimizer.zero_grad()
+        scaler.update()
+    recorder.save(pathlib.Path(directory, "record"))
+
+
+def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
+    job.run("drop_in_launch_test.record_overflows", 1, directory=str(tmp_path))
+    record = json.loads((tmp_path / "record").read_text())
+    assert record["losses"] == 6 * [1]
+    assert record["gradient_bytes"] == 4040
 
 
 @pytest.mark.full

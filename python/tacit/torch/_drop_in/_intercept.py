@@ -80,6 +80,16 @@ def observe_steps(observer: StepObserver) -> None:
     register_optimizer_step_post_hook(_uncompiled(lambda one, *_: observer.after_step(one)))
 
 
+def observe_skipped_steps(observer: StepObserver) -> None:
+    """Also report the steps that GradScaler skips. Its other steps are then reported twice."""
+
+    @_wraps(torch.amp.GradScaler, "step")
+    def _(original: _Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = original(scaler, optimizer, *args, **kwargs)
+        observer.after_step(optimizer)
+        return result
+
+
 def _route_process_groups(training: Training) -> None:
     """Give a group that spans sites tacit's backend, under the name of the requested one."""
     collectives = training.collectives

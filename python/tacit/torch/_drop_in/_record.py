@@ -9,7 +9,7 @@ import time
 import torch
 
 from .._replica._masters import optimized_parameters
-from ._intercept import observe_steps
+from ._intercept import observe_skipped_steps, observe_steps
 from ._rank import run_script
 from ._settings import add_script_arguments
 
@@ -31,11 +31,9 @@ class _Recorder:
             self._pending.append(loss.float().sum())
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        if not self._pending:
-            return
         parameters = optimized_parameters(optimizer)
         self._sizes[id(parameters[0])] = sum(p.nbytes for p in parameters if p.requires_grad)
-        if id(parameters[0]) == next(iter(self._sizes)):
+        if self._pending and id(parameters[0]) == next(iter(self._sizes)):
             self._losses.append(torch.stack(self._pending).sum())
             self._times_s.append(time.monotonic())
         self._pending = []
@@ -56,6 +54,7 @@ def main() -> None:
     arguments = parser.parse_args()
     recorder = _Recorder()
     observe_steps(recorder)
+    observe_skipped_steps(recorder)
     run_script(arguments)
     recorder.save(arguments.directory / f"rank{os.environ['RANK']}.json")
 

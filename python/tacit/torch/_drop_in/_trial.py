@@ -7,6 +7,7 @@ import math
 import os
 import pathlib
 import secrets
+import signal
 import socket
 import statistics
 import subprocess
@@ -16,11 +17,14 @@ from typing import NamedTuple
 
 import torch
 
-from ..._errors import ConfigError, Error, inform
+from ..._errors import ConfigError, Error, inform, warn
 from ._settings import LOOPBACK, Settings, add_script_arguments, check_script
 
 _WINDOWS = 10  # the final loss is the mean over the last one
 _SHOWN_LINES = 30
+_RESUME_HINT = (
+    "If a run has resumed from a checkpoint, remove that, and put {run} in the script's output path"
+)
 
 
 class _Run(NamedTuple):
@@ -31,20 +35,16 @@ class _Run(NamedTuple):
 
 def main() -> None:
     arguments = _parse_arguments()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes stop too
     try:
         _check(arguments)
         ddp = _train("ddp", arguments)
         tacit = _train("tacit", arguments)
+        _check_comparable(ddp, tacit)
     except Error as error:
         sys.exit(f"tacit: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
-    if abs(len(ddp.losses) - len(tacit.losses)) > 0.05 * len(ddp.losses):
-        sys.exit(
-            f"tacit: DDP took {len(ddp.losses)} steps, but tacit {len(tacit.losses)}. Turn off "
-            "early stopping. If one run has resumed from the other's "
-            "checkpoint, put {run} in the script's output path"
-        )
     link = f"{arguments.mbit:g} Mbit/s"
     runs = {
         "DDP, unlimited link": ddp,
@@ -59,8 +59,10 @@ def main() -> None:
     _draw(runs, chart)
     print(
         "\nThe loss is the first optimizer's, over the last tenth of the steps. The first two rows"
-        "\nare measured, without latency. The estimates add DDP's transfers to its steps, or let"
-        f"\none machine compute all batches in turn. Chart: {chart}"
+        "\nare measured, without latency and from the end of the first step, so without any copy"
+        "\nof the initial weights. The third adds DDP's transfers to its steps. The last multiplies"
+        "\nDDP's time by the machines, which is too much if the script often evaluates or saves."
+        f"\nChart: {chart}"
     )
 
 
@@ -97,11 +99,29 @@ def _check(arguments: argparse.Namespace) -> None:
     ranks = arguments.nnodes * arguments.nproc_per_node
     if 0 < torch.cuda.device_count() < ranks:
         raise ConfigError(f"DDP needs a GPU for each of the {ranks} ranks")
+    cores = len(os.sched_getaffinity(0))
+    if cores < ranks:
+        warn(f"{ranks} ranks share {cores} cores, so slow steps will hide the cost of the link")
+
+
+def _check_comparable(ddp: _Run, tacit: _Run) -> None:
+    if abs(len(ddp.losses) - len(tacit.losses)) > 0.05 * len(ddp.losses):
+        raise ConfigError(
+            f"DDP took {len(ddp.losses)} steps, but tacit {len(tacit.losses)}. Turn off early "
+            f"stopping. {_RESUME_HINT}"
+        )
+    if not math.isclose(ddp.losses[0], tacit.losses[0], rel_tol=1e-3):
+        warn(
+            f"DDP began at a loss of {ddp.losses[0]:.4g}, but tacit at {tacit.losses[0]:.4g}. Give "
+            f"the script a fixed seed. {_RESUME_HINT}"
+        )
 
 
 def _train(name: str, arguments: argparse.Namespace) -> _Run:
     directory = (arguments.output / name).absolute()
     directory.mkdir(parents=True, exist_ok=True)
+    for record in directory.glob("rank*.json"):
+        record.unlink()
     inform(f"training with {name}; the script's output is in {directory}")
     if name == "ddp":
         launcher = ["torch.distributed.run"]
@@ -132,6 +152,7 @@ def _train(name: str, arguments: argparse.Namespace) -> _Run:
     finally:
         for process in nodes.values():
             process.terminate()
+        for process in nodes.values():
             process.wait()
     return _read(directory, arguments.nnodes * arguments.nproc_per_node)
 
@@ -163,13 +184,13 @@ def _wait(nodes: dict[pathlib.Path, subprocess.Popen[bytes]]) -> None:
 
 
 def _read(directory: pathlib.Path, ranks: int) -> _Run:
-    records = [json.loads((directory / f"rank{rank}.json").read_text()) for rank in range(ranks)]
+    paths = [directory / f"rank{rank}.json" for rank in range(ranks)]
+    if not all(path.exists() for path in paths):
+        raise ConfigError("the script's losses were not saved; it must not end with os._exit()")
+    records = [json.loads(path.read_text()) for path in paths]
     means = list(map(statistics.fmean, zip(*(record["losses"] for record in records))))
     if len(means) < 2:
-        raise ConfigError(
-            "the script has taken fewer than two optimizer steps. If it has resumed from a "
-            "checkpoint, put {run} in its output path, and remove old checkpoints"
-        )
+        raise ConfigError(f"the script has taken fewer than two optimizer steps. {_RESUME_HINT}")
     losses = []
     for end in range(1, len(means) + 1):
         window = list(filter(math.isfinite, means[end - math.ceil(end / _WINDOWS) : end]))

@@ -553,17 +553,19 @@ TEST(UpdateSamples, EstimateTheMovementToWhichMomentumHasCommitted) {
 // The first steps of a transformer all point the same way. Lengthened, they overshoot onto a plateau.
 TEST(UpdateSamples, OnlyALastingDirectionIsPersistent) {
   UpdateSamples samples(100);
-  const auto repeat_update = [&](int rounds) {
+  const auto repeat_update = [&](int rounds, float value = 1) {
     for (int round = 0; round < rounds; ++round) {
       tacit_pass pass{};
       samples.request(pass);
-      std::fill_n(pass.samples, pass.sample_count, 1.0F);
-      samples.observe(100);
+      std::fill_n(pass.samples, pass.sample_count, value);
+      samples.observe(100 * value * value);
     }
     return samples.persistence();
   };
   EXPECT_LT(repeat_update(20), 1.3);
-  EXPECT_GT(repeat_update(200), 19);
+  const double persistence = repeat_update(200);
+  EXPECT_GT(persistence, 19);
+  for (const float unusable : {INFINITY, NAN, 0.0F}) EXPECT_EQ(repeat_update(1, unusable), persistence);
 }
 
 TEST(UpdateScale, StabilizesALearningRateThatDivergesWithADelay) {

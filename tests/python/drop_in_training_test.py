@@ -18,6 +18,7 @@ import drop_in
 import papers
 import tacit.torch
 from drop_in import SLOW
+from tacit.torch._drop_in._part import Stage
 from tacit.torch._drop_in._training import Training
 from training import batch, loss_of, make_model, make_optimizer, values_of
 
@@ -324,7 +325,7 @@ def test_loaded_weights_replace_the_shared_model():
     assert drop_in.run(return_to_checkpoint, settings=SLOW) == [True, True]
 
 
-def speed_up():
+def speed_up(corrupts):
     """Take steps that are at first much longer than an all-reduce, and then much shorter."""
     model = DistributedDataParallel(wide_model())
     optimizer = adam(model.parameters())
@@ -332,12 +333,21 @@ def speed_up():
         time.sleep(5)
         train(model, optimizer, [step])
     synchronous = hash(tuple(values_of(model)))
+
+    def corrupt_first_local_step(*_):
+        if corrupts and dist.get_rank() == 1 and parts()[0].stage == Stage.BEGUN and not corrupted:
+            corrupted.append(model.module[0].bias.data.fill_(torch.nan))
+
+    corrupted = []
+    optimizer.register_step_pre_hook(corrupt_first_local_step)
     train(model, optimizer, range(2, 70))
+    assert bool(corrupted) == (corrupts and dist.get_rank() == 1)
     return synchronous, summary(model)
 
 
-def test_auto_averages_gradients_until_the_link_is_too_slow():
-    synchronous, summaries = zip(*drop_in.run(speed_up, settings={"mbit": 12}))
+@pytest.mark.parametrize("corrupts", [False, True])
+def test_auto_averages_gradients_until_the_link_is_too_slow(corrupts):
+    synchronous, summaries = zip(*drop_in.run(speed_up, settings={"mbit": 12}, corrupts=corrupts))
     assert synchronous[0] == synchronous[1]
     check_one_model(summaries)
 

@@ -43,7 +43,7 @@ LookaheadRound::Weights LookaheadRound::planned_weights() const {
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
   is_local_ = node_.rounds.due == SyncAction::exact;
-  if (is_local_) return commit_update();
+  if (is_local_) return node_.method.connects_sites() ? commit_update() : commit_model();
   const double begin_s = busy_s();
   is_delayed_ = node_.rounds.is_delayed;
   withholds_ = false;
@@ -60,6 +60,19 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   all_reduce_.send(node_.batch.step, scalars_.values(), scalars_.weight());
   const bool is_planned = node_.rounds.message.bits > 0;
   scalars_.cost = {.bytes = is_planned ? all_reduce_.message_bytes() : 0, .codec_s = busy_s() - begin_s};
+}
+
+// Ends synchronous training, which has left the storage's anchor behind. The change spans all of that
+// training, so it must not be rejected like an update. The storage then averages the finite models.
+void LookaheadRound::commit_model() {
+  is_delayed_ = false;
+  tacit_pass take = make_pass(TACIT_PASS_SEND);
+  take.factor = 1;
+  run_in_storage(take);
+  scalars_.open({});
+  tacit_pass commit = make_pass(TACIT_PASS_COMMIT);
+  commit.model_step = scalars_.next_model_step();
+  run_in_storage(commit);
 }
 
 // Adds the whole update to the anchor. The residual of earlier rounds with other sites is dropped, since it
@@ -286,6 +299,7 @@ void LookaheadRound::discard() {
 }
 
 void LookaheadRound::serialize_local(Archive& archive) {
+  samples_.serialize_persistence(archive);
   if (!node_.config.is_external) return;
   archive.scalar("withholds", withholds_);
   // The membership may have changed because the source of a download has failed.

@@ -44,6 +44,7 @@ class LookaheadRound final : public Average {
 
   void begin_message();
   [[nodiscard]] Weights planned_weights() const;
+  void commit_model();
   void commit_update();
   [[nodiscard]] double joining_bits();
   void commit_sparse_update(double bits);

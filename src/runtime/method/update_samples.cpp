@@ -1,6 +1,7 @@
 #include "method/update_samples.h"
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 
 #include "method/update_scale.h"
@@ -30,6 +31,7 @@ void UpdateSamples::request(tacit_pass& pass) {
 // samples cannot explain counts as uncorrelated.
 void UpdateSamples::observe(double squared_norm) {
   constexpr double sampling_margin = 2;
+  if (squared_norm == 0 || !std::isfinite(squared_norm)) return clear();
   double energy = 0;
   double product = 0;
   double squared_distance = 0;
@@ -54,6 +56,9 @@ void UpdateSamples::clear() {
 void UpdateSamples::serialize(Archive& archive) {
   archive.buffer("latest_update", latest_);
   archive.scalar("committed_updates", committed_updates_);
+}
+
+void UpdateSamples::serialize_persistence(Archive& archive) {
   archive.scalar("innovation", innovation_);
 }
 

@@ -24,7 +24,8 @@ class UpdateSamples {
   // Returns how many times longer than with a momentum of 0.9 the updates have lately kept their direction.
   [[nodiscard]] double persistence() const { return usual_innovation / innovation_; }
   void clear();
-  void serialize(Archive& archive);
+  void serialize(Archive& archive);  // without the persistence, which takes long to estimate again
+  void serialize_persistence(Archive& archive);
 
  private:
   static constexpr double usual_innovation = 0.1;

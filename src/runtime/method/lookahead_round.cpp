@@ -15,9 +15,11 @@ void LookaheadRound::begin_message() {
 // The lead hides the time that an element waits to be sent, so dense messages have none.
 //
 // A node's drift and message predict the mean that is in flight only as far as the nodes' updates agree. The
-// rest is its own noise, as is most of a long period's message.
+// rest is its own noise, as is most of a long period's message. A drift that outlasts the momentum is not
+// noise, though: it comes from the node's own data.
 LookaheadRound::Weights LookaheadRound::planned_weights() const {
   constexpr double max_kept_drift = 0.5;
+  constexpr double kept_drift_per_persistence = 5;
   constexpr double max_lead_steps = 9;  // for a momentum of 0.9; more is less stable, and no better
   const int nodes = node_.engine.size();
   const UpdateScale& scale = scalars_.scale();
@@ -32,7 +34,8 @@ LookaheadRound::Weights LookaheadRound::planned_weights() const {
                   .lookahead = 0};
   if (!is_delayed_) return weights;
 
-  const double keep = std::min(scale.correlation(nodes), max_kept_drift);
+  const double steadiness = kept_drift_per_persistence * (samples_.persistence() - 1);
+  const double keep = std::min(std::max(scale.correlation(nodes), steadiness), max_kept_drift);
   const double rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
   const double lookahead = rounds_in_flight / std::sqrt(steps * std::sqrt(scale.diversity(nodes)));
   weights.keep = static_cast<float>(keep);

@@ -107,8 +107,9 @@ class LookaheadRun(Run):
         length = np.minimum(1 + persistence * (diversity - 1), self.n) ** 0.5
         s = F32(self.scale.gain * (length if self.scale.restores_length else 1))
         correlation = (self.n / diversity - 1) / (self.n - 1) if self.n > 1 else 1
-        r = np.minimum(np.maximum(correlation, 5 * (persistence - 1)), 0.5)
-        w = period**-0.5 * diversity**-0.25
+        t = np.minimum(10 * (persistence - 1), 1)
+        r = np.clip(correlation, t / 2, 0.5)
+        w = period**-0.5 * (t + (1 - t) * diversity) ** -0.25
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
         change = self.x - self.x0
         u = s * change

@@ -24,15 +24,15 @@ class Sites:
         self.e, self.q, self.u, self.c = torch.zeros(4, *self.x0.shape)
         self.p = 1 / len(parts)  # until the first messages arrive
 
-    def round(self, x, diversity=1, k=1):
+    def round(self, x, diversity=1, t=0):
         """Take the sites' weights after a period, and return those from which they continue."""
         u = x - self.x0
         self.a = self.a + self.mean(self.q)
         self.q = self.sparse(self.e + u + self.c * u)
         self.e = self.e + u - self.q
         correlation = (len(x) / diversity - 1) / (len(x) - 1)
-        r = min(max(correlation, 5 * (k - 1)), 0.5)
-        w = self.lookahead * diversity**-0.25
+        r = min(max(correlation, t / 2), 0.5)
+        w = self.lookahead * (t + (1 - t) * diversity) ** -0.25
         self.x0 = r * x + (1 - r) * (self.a + w * self.q + self.p * self.e)
 
         committed = 2 * (u * self.u).sum(1) / (u - self.u).square().sum(1)

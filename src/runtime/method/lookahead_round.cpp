@@ -19,7 +19,7 @@ void LookaheadRound::begin_message() {
 // noise, though: it comes from the node's own data.
 LookaheadRound::Weights LookaheadRound::planned_weights() const {
   constexpr double max_kept_drift = 0.5;
-  constexpr double kept_drift_per_persistence = 5;
+  constexpr double steady_persistence = 1.1;
   constexpr double max_lead_steps = 9;  // for a momentum of 0.9; more is less stable, and no better
   const int nodes = node_.engine.size();
   const UpdateScale& scale = scalars_.scale();
@@ -34,10 +34,11 @@ LookaheadRound::Weights LookaheadRound::planned_weights() const {
                   .lookahead = 0};
   if (!is_delayed_) return weights;
 
-  const double steadiness = kept_drift_per_persistence * (samples_.persistence() - 1);
-  const double keep = std::min(std::max(scale.correlation(nodes), steadiness), max_kept_drift);
+  const double steadiness = std::clamp((samples_.persistence() - 1) / (steady_persistence - 1), 0.0, 1.0);
+  const double keep = std::clamp(scale.correlation(nodes), steadiness * max_kept_drift, max_kept_drift);
+  const double diversity = steadiness + (1 - steadiness) * scale.diversity(nodes);
   const double rounds_in_flight = node_.rounds.slicing() == Slicing::pipelined ? 2 : 1;
-  const double lookahead = rounds_in_flight / std::sqrt(steps * std::sqrt(scale.diversity(nodes)));
+  const double lookahead = rounds_in_flight / std::sqrt(steps * std::sqrt(diversity));
   weights.keep = static_cast<float>(keep);
   weights.share = static_cast<float>((1 - keep) * all_reduce_.own_share());
   weights.lookahead = static_cast<float>((1 - keep) * lookahead);

@@ -131,9 +131,6 @@ class ShardedState:
             values.sub_(self._written.round(span, piece.start()))
             self._kernels.add_all(mean, span, piece.shared)
             self._kernels.add_all(own, span, piece.residual)
-            if update.share == 0 and not model.rounds(span):  # all sites wait for this in a join
-                piece.drift.zero_()
-                return values.add_(piece.shared)
             piece.drift.copy_(update.share * piece.residual)
             return values.add_(model.round(span, piece.start()))
 

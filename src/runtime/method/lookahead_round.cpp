@@ -195,7 +195,7 @@ unsigned short* LookaheadRound::drift_of(Chunk chunk) const {
   return reinterpret_cast<unsigned short*>(node_.buffers.drift.data) + chunk.offset;
 }
 
-void LookaheadRound::clear_drift() {
+void LookaheadRound::clear_drift() const {
   std::ranges::fill(std::as_writable_bytes(node_.buffers.drift.span()), std::byte{});
 }
 

@@ -28,7 +28,7 @@ class LookaheadRound final : public Average {
   // Returns the lost message to the residual, and removes the drift. Does nothing if no round is open.
   void roll_back() override;
   // Reports that the model has been replaced with the anchor.
-  void clear_drift();
+  void clear_drift() const;
 
   void serialize(Archive& archive) override;
   // Serializes the state that outlasts a membership change.

@@ -135,6 +135,8 @@ class FlatView:
         self._staging = (
             tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
         )
+        if ranks and str(self._staging) == "cpu":  # NCCL would reject offloaded master weights
+            self._group = ranks.group
 
     def is_of(self, tensors: Iterable[Any]) -> bool:
         """Return whether the view still refers to the memory of its tensors."""

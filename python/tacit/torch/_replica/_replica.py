@@ -144,10 +144,7 @@ class Replica:
             for name, p in self.module.named_parameters()
             if not p.requires_grad
         )
-        sums = [
-            (name, checksum(p.full_tensor() if hasattr(p, "full_tensor") else p))
-            for name, p in frozen
-        ]
+        sums = [(name, checksum(_shards.whole(p))) for name, p in frozen]
         return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def buffer_checksum(self) -> str:

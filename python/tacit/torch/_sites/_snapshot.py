@@ -45,6 +45,7 @@ class Snapshot:
                 )
         self.is_collective = any(loads)
         self._group = ranks.device_group if ranks else None
+        self._device = tensors[0].device if tensors else None
 
     def restore(self) -> None:
         for tensor, index, holder, value in self._saved:
@@ -53,7 +54,8 @@ class Snapshot:
             if value is not None:
                 target.copy_(value)
             if holder is not None:
-                dist.broadcast(staged := target.contiguous(), holder, self._group)
+                staged = target.to(self._device).contiguous()
+                dist.broadcast(staged, holder, self._group)
                 target.copy_(staged)
 
 

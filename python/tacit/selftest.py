@@ -29,6 +29,7 @@ from ._ffi._native import PROGRAM
 from ._methods import LocalSGD, MethodLike, Recipe, Synchronous
 from .integrations.ddp import HookState, comm_hook
 from .torch import Site
+from .torch._device import _streams
 from .torch._device._kernels import kernels_for
 
 
@@ -77,7 +78,8 @@ def process_group(device: torch.device) -> Iterator[None]:
     alone: dict[str, Any] = (
         {} if "RANK" in os.environ else {"store": store, "rank": 0, "world_size": 1}
     )
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", **alone)
+    backend = dist.Backend.default_device_backend_map.get(device.type, "gloo")
+    dist.init_process_group(backend, **alone)
     try:
         yield
     finally:
@@ -179,7 +181,7 @@ def seconds(function: Callable[[], object], device: torch.device) -> float:
         begin = time.perf_counter()
         function()
         if device.type != "cpu":
-            torch.get_device_module(device).synchronize()
+            _streams.module_of(device).synchronize()
         times.append(time.perf_counter() - begin)
     return statistics.median(times)
 
@@ -191,7 +193,7 @@ def main() -> int:
     )
     parser.add_argument(
         "--device",
-        default="cuda" if torch.cuda.is_available() else "cpu",
+        default=_streams.default_device().type,
         help="PyTorch device (default: %(default)s)",
     )
     parser.add_argument(
@@ -226,10 +228,10 @@ def main() -> int:
     ):
         parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
     device, size, passed = torch.device(arguments.device), int(arguments.parameters), list[bool]()
-    if device.type == "cuda":
+    if _streams.has_streams(device):
         if device.index is None:
-            device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
-        torch.cuda.set_device(device)
+            device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", 0)))
+        _streams.module_of(device).set_device(device)
     with process_group(device):
         kernels_for(device)  # warns with the reason for a fallback
         logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
@@ -272,7 +274,7 @@ def main() -> int:
                 "the result is not the mean over the ranks",
             )
         can_shard = hasattr(fsdp, "fully_shard") and hasattr(
-            torch.get_device_module(device).Stream, "record_event"
+            _streams.module_of(device).Stream, "record_event"
         )
         for name, is_sharded in TRAININGS.items():
             if is_sharded and not can_shard:

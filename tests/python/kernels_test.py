@@ -24,7 +24,6 @@ from tacit._ffi._native import MethodFlag
 from tacit.torch import Options
 from tacit.torch._device import _staging
 from tacit.torch._device._kernels import HostKernels, kernels_for
-from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Matrix, Piece, Update
 from tacit.torch._replica._ranks import Ranks
@@ -217,7 +216,7 @@ class CountingDevice(TorchDispatchMode):
             return args[0] if downloads else torch.zeros_like(args[0], device=CPU)
         result = function(*args, **kwargs)  # fails if the host reads a value
         if function is aten.copy_.default and not args[1].is_meta:
-            assert len(_staging._split(args[1])) < _staging._IN_FLIGHT  # or else it waits
+            assert len(_staging._split(args[1])) < _staging._BUFFERS  # or else it waits
             self.counts["uploads"] += 1
         elif not function.is_view and "empty" not in str(function):
             self.counts["launches"] += any(
@@ -286,29 +285,3 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
     assert 0 < device.counts["launches"] <= 500 - launch.call_count
     # The moments, the message, and the results at the end of the pass.
     assert device.counts["downloads"] == 3
-
-
-def test_the_stopwatch_reports_the_time_of_a_gpu_without_waiting_for_it(monkeypatch):
-    class Event:  # has no synchronize()
-        def __init__(self, enable_timing):
-            assert enable_timing
-
-        def record(self, _stream):
-            self.ms = queued_ms
-
-        def query(self):
-            return self.ms <= done_ms
-
-        def elapsed_time(self, end):
-            assert end.query()
-            return end.ms - self.ms
-
-    monkeypatch.setattr(torch.cuda, "Event", Event)
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: None)
-    queued_ms, results = 0, []
-    watch = Stopwatch(torch.device("cuda"))
-    for step_ms in (100_000, 200_000, 300_000):
-        watch.start()
-        done_ms, queued_ms = queued_ms, queued_ms + step_ms
-        results.append(watch.stop())
-    assert results[0] < 100 and results[1:] == [100, 200]

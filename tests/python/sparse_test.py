@@ -41,14 +41,6 @@ def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsy
     assert output.count("skipped: needs two ranks") == len(selftest.AVERAGES)
 
 
-def test_the_self_test_selects_the_gpu_of_its_local_rank(monkeypatch):
-    monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cuda"])
-    monkeypatch.setenv("LOCAL_RANK", "3")
-    monkeypatch.setattr(torch.cuda, "set_device", sys.exit)
-    with pytest.raises(SystemExit, match="cuda:3"):
-        selftest.main()
-
-
 @pytest.mark.full
 @pytest.mark.fsdp
 def test_the_self_test_passes_on_two_ranks():

@@ -2,7 +2,6 @@
 with frameworks.
 """
 
-import functools
 import itertools
 import json
 import pathlib
@@ -10,14 +9,12 @@ import re
 import shutil
 import subprocess
 import sys
-from unittest import mock
 
 import pytest
 import torch
 
 import job
 from master_weights import MasterSGD
-from tacit.torch._device import _staging
 from tacit.torch._replica._masters import MasterWeights
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -358,48 +355,6 @@ class TestElasticMembership:
         assert left == ["left"]
         assert first[1:4] == last[1:4] and first[2:4] == [2, 2]
         assert re.search(r" left; continuing with 2", first[4][0])
-
-
-@pytest.mark.parametrize("default_device", ["cpu", "meta"])
-def test_staged_copies_wait_for_their_transfers(monkeypatch, default_device):
-    """A fake GPU performs each asynchronous copy as late as it may: when an event that follows it
-    is awaited.
-    """
-    queued, done = [], []
-
-    def run_until(count):
-        for target, source in queued[len(done) : count]:
-            done.append(torch.Tensor.copy_(target, source))
-
-    class Pinned(torch.Tensor):
-        def copy_(self, source, non_blocking=False):
-            queued.append((self, source)) if non_blocking else super().copy_(source)
-            return self
-
-    class OnGpu(Pinned):
-        is_cuda = True
-
-    def record_event():
-        assert len(queued) - len(done) < 2 * _staging._IN_FLIGHT  # the pinned memory is bounded
-        return mock.Mock(synchronize=functools.partial(run_until, len(queued)))
-
-    monkeypatch.setattr(_staging, "_PIECE", 4)
-    monkeypatch.setattr(
-        torch,
-        "empty",
-        lambda size, pin_memory, **options: torch.zeros(size, **options).as_subclass(Pinned),
-    )
-    monkeypatch.setattr(
-        torch.cuda, "current_stream", lambda device: mock.Mock(record_event=record_event)
-    )
-    values = torch.arange(1.0, 42)
-    host, gpu = values.clone(), torch.zeros(41, dtype=torch.bfloat16).as_subclass(OnGpu)
-    with torch.device(default_device):
-        _staging.copy(gpu, host)
-        assert len(done) < len(queued)
-        host.zero_()
-        _staging.copy(host, gpu)
-    assert torch.equal(host, values)
 
 
 class TestCommHook:

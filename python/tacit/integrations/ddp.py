@@ -10,7 +10,7 @@ from .._errors import ConfigError
 from .._ffi._native import GradientMode, Role, StepFlag
 from .._methods import MethodLike
 from .._session import Session
-from ..torch._device import _binder, _group
+from ..torch._device import _binder, _group, _streams
 
 
 class HookState:
@@ -79,7 +79,7 @@ class HookState:
     def _add(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         buffer = bucket.buffer()
         future: torch.futures.Future[torch.Tensor] = torch.futures.Future(
-            devices=[buffer.device] if buffer.is_cuda else None
+            devices=[buffer.device] if _streams.has_streams(buffer.device) else None
         )
         self._buckets.append((buffer, future))
         self._gradients.update(zip(bucket.parameters(), bucket.gradients()))

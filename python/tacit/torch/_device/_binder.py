@@ -17,7 +17,7 @@ from ..._ffi._callbacks import Buffer, Range
 from ..._ffi._native import Role
 from ..._session import Session
 from .._replica._flat import FlatView, part, pieces
-from . import _staging
+from . import _staging, _streams
 
 
 class Storage:
@@ -46,10 +46,8 @@ class Storage:
             view.write(span, 0, values)
 
     def synchronize(self) -> None:
-        if (
-            view := self.views.get((Role.PARAMETERS, 0))
-        ) is not None and view.device.type == "cuda":
-            torch.cuda.current_stream(view.device).synchronize()
+        if (view := self.views.get((Role.PARAMETERS, 0))) is not None:
+            _streams.synchronize(view.device)
 
 
 class Binder:
@@ -73,7 +71,9 @@ class Binder:
         if self.in_place:
             self._session.bind(role, named, index)
         else:
-            self._storage.views[role, index] = FlatView(named.values(), None)
+            view = FlatView(named.values(), None)
+            _staging.reserve(view.device)
+            self._storage.views[role, index] = view
             shapes = [
                 _arrays.make_tensor(name, tensor.shape, str(tensor.dtype), address=1)
                 for name, tensor in named.items()

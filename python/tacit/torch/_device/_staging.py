@@ -2,15 +2,18 @@
 
 import collections
 import ctypes
+import functools
+import threading
+from typing import Any
 
 import torch
 
 from ..._ffi._callbacks import Buffer
+from . import _streams
 
-_PIECE = 1 << 22  # elements per pinned buffer
-# Bytes per pinned buffer of a message. Each piece makes a round wait for the GPU.
-_MESSAGE_PIECE = 1 << 27
-_IN_FLIGHT = 3  # pieces; the GPU transfers some while the host copies another
+_BUFFER_BYTES = 1 << 26  # a download waits for the GPU once per buffer
+_BUFFERS = 3  # the GPU transfers some while the host copies another
+_ALIGNMENT = 256
 
 
 def host_memory(address: int, size: int) -> ctypes.Array[ctypes.c_char]:
@@ -25,42 +28,104 @@ def host_tensor(buffer: Buffer) -> torch.Tensor:
     return host_bytes(buffer.data, 4 * buffer.size).view(torch.float32)
 
 
-def _pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a buffer from PyTorch's cache of pinned memory.
+def reserve(device: torch.device) -> None:
+    """Allocate a device's pinned buffers, which last as long as the process.
 
-    The cache does not reuse the buffer until its transfers have ended.
+    Pinning may wait for the device, so it could deadlock with a collective if a round did it.
     """
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    if _streams.has_streams(device):
+        _ring_of(device)
 
 
-def _split(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
-    return torch.split(tensor, _MESSAGE_PIECE if tensor.dtype == torch.uint8 else _PIECE)
-
-
-def copy(whole_target: torch.Tensor, whole_source: torch.Tensor) -> None:
+@torch.no_grad()
+def copy(target: torch.Tensor, source: torch.Tensor) -> None:
     """Copy a flat tensor on the current stream. On return, host memory is no longer in use."""
-    in_flight: collections.deque[tuple[torch.cuda.Event, torch.Tensor, torch.Tensor]] = (
-        collections.deque()
-    )
+    if source.is_cpu and _streams.has_streams(target.device):
+        _ring_of(target.device).upload(target, source)
+    elif target.is_cpu and _streams.has_streams(source.device):
+        _ring_of(source.device).download(target, source)
+    else:
+        target.copy_(source)
 
-    def complete_oldest() -> None:
-        transferred, target, staged = in_flight.popleft()
-        transferred.synchronize()
-        if not target.is_cuda:
-            target.copy_(staged)
 
-    if whole_source.is_cuda == whole_target.is_cuda:
-        whole_target.copy_(whole_source)
-        return
-    for target, source in zip(_split(whole_target), _split(whole_source)):
-        if source.is_cuda:
-            staged = _pinned_like(target).copy_(source, non_blocking=True)
-        else:
-            staged = _pinned_like(source).copy_(source)
-            target.copy_(staged, non_blocking=True)
-        stream = torch.cuda.current_stream(source.device if source.is_cuda else target.device)
-        in_flight.append((stream.record_event(), target, staged))
-        if len(in_flight) == _IN_FLIGHT:
-            complete_oldest()
-    while in_flight and not whole_target.is_cuda:  # uploads may continue
-        complete_oldest()
+class _PinnedBuffer:
+    """Holds consecutive transfers, so that small uploads do not wait for each other."""
+
+    def __init__(self) -> None:
+        with torch.inference_mode(False):
+            self._memory = torch.empty(
+                _BUFFER_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True
+            )
+        self._used = 0
+        self._events: dict[object, Any] = {}  # the end of the last transfer, by stream
+
+    def fits(self, tensor: torch.Tensor) -> bool:
+        return self._used + tensor.nbytes <= len(self._memory)
+
+    def take(self, like: torch.Tensor) -> torch.Tensor:
+        taken = self._memory[self._used : self._used + like.nbytes]
+        self._used += like.nbytes + -like.nbytes % _ALIGNMENT
+        return taken.view(like.dtype)
+
+    def record(self, device: torch.device) -> Any:
+        """Return an event that follows the transfer which was just started."""
+        stream = _streams.current_stream(device)
+        self._events[stream] = stream.record_event()
+        return self._events[stream]
+
+    def clear(self) -> None:
+        """Wait for all transfers, and make their memory available again."""
+        for event in self._events.values():
+            event.synchronize()
+        self._events.clear()
+        self._used = 0
+
+
+class _Ring:
+    """The pinned buffers of one device, which are filled in turn. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._buffers = collections.deque(_PinnedBuffer() for _ in range(_BUFFERS))
+
+    def upload(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        with self._lock:
+            for piece in _split(source):
+                buffer = self._buffer_for(source[piece])
+                staged = buffer.take(source[piece]).copy_(source[piece])
+                target[piece].copy_(staged, non_blocking=True)
+                buffer.record(target.device)
+
+    def download(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        in_flight: collections.deque[tuple[Any, slice, torch.Tensor]] = collections.deque()
+
+        def complete_oldest() -> None:
+            event, piece, staged = in_flight.popleft()
+            event.synchronize()
+            target[piece].copy_(staged)
+
+        with self._lock:
+            for piece in _split(target):
+                buffer = self._buffer_for(target[piece])
+                staged = buffer.take(target[piece]).copy_(source[piece], non_blocking=True)
+                in_flight.append((buffer.record(source.device), piece, staged))
+                if len(in_flight) == _BUFFERS:  # the next piece may need the oldest one's buffer
+                    complete_oldest()
+            while in_flight:
+                complete_oldest()
+
+    def _buffer_for(self, tensor: torch.Tensor) -> _PinnedBuffer:
+        if not self._buffers[0].fits(tensor):
+            self._buffers.rotate()
+            self._buffers[0].clear()
+        return self._buffers[0]
+
+
+@functools.cache
+def _ring_of(device: torch.device) -> _Ring:
+    return _Ring()
+
+
+def _split(tensor: torch.Tensor) -> list[slice]:
+    size = _BUFFER_BYTES // tensor.element_size()
+    return [slice(first, first + size) for first in range(0, len(tensor), size)]

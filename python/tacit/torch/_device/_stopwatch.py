@@ -2,8 +2,20 @@
 
 import collections
 import time
+from typing import Any, NamedTuple
 
 import torch
+
+from . import _streams
+
+
+class _Interval(NamedTuple):
+    began: Any  # an event
+    ended: Any
+    correction_s: float
+
+    def is_complete(self) -> bool:
+        return bool(self.began.query() and self.ended.query())
 
 
 class Stopwatch:
@@ -13,30 +25,36 @@ class Stopwatch:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._latest_s = device, 0.0
-        self._pending: collections.deque[tuple[torch.cuda.Event, torch.cuda.Event]] = (
-            collections.deque()
-        )
+        self._device = device
+        self._latest_s = 0.0
+        self._pending: collections.deque[_Interval] = collections.deque()
         self.start()
 
     def start(self) -> None:
-        self._began_s, self._began = time.monotonic(), self._record()
+        self._began_s = time.monotonic()
+        self._began = self._record()
 
-    def stop(self) -> float:
+    def stop(self, correction_s: float = 0) -> float:
         """Return the seconds of the last interval that the device has completed.
 
-        If there is none, return those of this interval on the host.
+        If there is none, return those of this interval on the host. `correction_s` is added to this
+        interval, whenever it is returned.
         """
         if self._began is not None and (ended := self._record()) is not None:
-            self._pending.append((self._began, ended))
-        while self._pending and all(event.query() for event in self._pending[0]):
-            began, ended = self._pending.popleft()
-            self._latest_s = began.elapsed_time(ended) / 1e3
-        return self._latest_s or time.monotonic() - self._began_s
+            self._pending.append(_Interval(self._began, ended, correction_s))
+        while self._pending and self._pending[0].is_complete():
+            interval = self._pending.popleft()
+            elapsed_s = interval.began.elapsed_time(interval.ended) / 1e3
+            self._latest_s = _corrected(elapsed_s, interval.correction_s)
+        return self._latest_s or _corrected(time.monotonic() - self._began_s, correction_s)
 
-    def _record(self) -> torch.cuda.Event | None:
-        if self._device.type != "cuda":
+    def _record(self) -> Any:
+        if not _streams.has_streams(self._device):
             return None
-        event = torch.cuda.Event(enable_timing=True)
-        event.record(torch.cuda.current_stream(self._device))
+        event = _streams.module_of(self._device).Event(enable_timing=True)
+        event.record(_streams.current_stream(self._device))
         return event
+
+
+def _corrected(elapsed_s: float, correction_s: float) -> float:
+    return max(elapsed_s + correction_s, elapsed_s / 10)

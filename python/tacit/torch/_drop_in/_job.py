@@ -48,10 +48,13 @@ class FixedJob(StepJob):
     def progress(self) -> Progress:
         return Progress(0, 1)
 
-    def begin_step(self, step_s: float) -> None:
+    def step_correction_s(self) -> float:
         """Exclude other waits for the link, or larger messages would seem to fit ever better."""
         waited_s = self._collectives.waited_s - self._waited_s
-        self._session._set_step_time(self._unmeasured_s + max(step_s - waited_s, step_s / 10))
+        return self._unmeasured_s - waited_s
+
+    def begin_step(self, step_s: float) -> None:
+        self._session._set_step_time(step_s)
         self._unmeasured_s = 0
 
     def run(self, action: Callable[[], Result]) -> Result:

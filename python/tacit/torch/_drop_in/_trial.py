@@ -15,13 +15,13 @@ import sys
 import time
 from typing import NamedTuple
 
-import torch
-
 from ..._errors import ConfigError, Error, inform, warn
+from .._device import _streams
 from ._settings import LOOPBACK, Settings, add_script_arguments, check_script
 
 _WINDOWS = 10  # the final loss is the mean over the last one
 _SHOWN_LINES = 30
+_VISIBLE_DEVICES = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}
 _RESUME_HINT = (
     "If a run has resumed from a checkpoint, remove that, and put {run} in the script's output path"
 )
@@ -97,7 +97,7 @@ def _check(arguments: argparse.Namespace) -> None:
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError("the chart needs matplotlib; install it with pip")
     ranks = arguments.nnodes * arguments.nproc_per_node
-    if 0 < torch.cuda.device_count() < ranks:
+    if 0 < _count_gpus() < ranks:
         raise ConfigError(f"DDP needs a GPU for each of the {ranks} ranks")
     cores = len(os.sched_getaffinity(0))
     if cores < ranks:
@@ -163,10 +163,15 @@ def _environment(node: int, arguments: argparse.Namespace) -> dict[str, str]:
     threads = max(1, len(os.sched_getaffinity(0)) // (arguments.nnodes * ranks))
     variables = {"OMP_NUM_THREADS": str(threads), **os.environ}
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
-    if count := torch.cuda.device_count():
-        gpus = variables.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")
-        variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[node * ranks :][:ranks])
+    if name := _VISIBLE_DEVICES.get(_streams.default_device().type):
+        gpus = variables.get(name, ",".join(map(str, range(_count_gpus())))).split(",")
+        variables[name] = ",".join(gpus[node * ranks :][:ranks])
     return variables
+
+
+def _count_gpus() -> int:
+    device = _streams.default_device()
+    return 0 if device.type == "cpu" else int(_streams.module_of(device).device_count())
 
 
 def _wait(nodes: dict[pathlib.Path, subprocess.Popen[bytes]]) -> None:

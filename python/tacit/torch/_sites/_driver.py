@@ -55,7 +55,7 @@ class Driver:
         missing = [p for p in self._replica.parameters.values() if p.grad is None or not is_valid]
 
         def begin() -> StepFlag | None:
-            self._job.begin_step(self._stopwatch.stop())
+            self._job.begin_step(self._stopwatch.stop(self._job.step_correction_s()))
             return self._job.run(lambda: self._begin_session_step(is_valid))
 
         flags = self._lead(begin, *[Role.GRADIENTS] if self.reads_gradients else [])
@@ -72,7 +72,7 @@ class Driver:
 
         def end() -> StepFlag | None:
             if not self.precedes_optimizer:
-                self._job.begin_step(self._stopwatch.stop())
+                self._job.begin_step(self._stopwatch.stop(self._job.step_correction_s()))
             flags = self._job.run(self._end_session_step)
             self._job.end_step()
             return flags

@@ -89,6 +89,10 @@ class StepJob(abc.ABC):
     def begin_step(self, step_s: float) -> None:
         """Note that the script has computed a step in that time."""
 
+    def step_correction_s(self) -> float:
+        """Before `begin_step`, return the seconds to add to the measured time of this step."""
+        return 0
+
     def run(self, action: Callable[[], Result]) -> Result | None:
         """Run a part of the session's step. Return None if the job has taken that step already."""
         return action()

@@ -17,7 +17,7 @@ from ..._ffi import _arrays, _callbacks
 from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
 from ..._ffi._native import MethodFlag, Role, library
 from ..._session import Session
-from .._device import _staging
+from .._device import _staging, _streams
 from .._device._binder import Binder
 from .._device._update import Update
 from .._replica import _shards
@@ -45,6 +45,8 @@ class Model(abc.ABC):
         self._ranks = script.ranks
         self._final = Snapshot([], None)
         self.device = _shards.local(next(iter(self._replica.weights().values()))).device
+        for tensor in self._replica.synchronized_tensors():  # only some may be offloaded
+            _staging.reserve(_shards.local(tensor).device)
 
     @abc.abstractmethod
     def serve(self, function: Callable[[], Result], roles: Sequence[Role] = ()) -> Result:
@@ -388,8 +390,7 @@ class _Storage:
         self._copy(SiteModel._write, target[0], buffer[0])
 
     def synchronize(self) -> None:
-        if self._model.device.type == "cuda":
-            torch.cuda.current_stream(self._model.device).synchronize()
+        _streams.synchronize(self._model.device)
 
     def _copy(self, method: Callable[..., None], place: Range, buffer: Buffer) -> None:
         span = range(place.first, place.first + buffer.size)

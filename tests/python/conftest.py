@@ -21,9 +21,20 @@ if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/us
     # And its oneDNN computes wrong convolution gradients on some CPUs.
     os.environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX")
 
+# Otherwise, a check for CUDA in the fork server would make it unusable in the ranks.
+os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+
 # A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise
 # KeyboardInterrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--device",
+        default="strict",
+        help="Accelerator for device_test.py, such as cuda (default: a stand-in on the CPU)",
+    )
 
 
 def pytest_runtest_setup(item):

@@ -16,6 +16,7 @@ import warnings
 import torch
 import torch.distributed as dist
 
+import devices
 import job
 from tacit.torch._drop_in._network import Network
 from tacit.torch._drop_in._rank import run_in_job
@@ -31,7 +32,7 @@ def free_port():
         return probe.getsockname()[1]
 
 
-def attempt(function, nodes=(1, 1), settings=None, **arguments):
+def attempt(function, nodes=(1, 1), settings=None, device="cpu", **arguments):
     """Call a function on nodes with these numbers of ranks.
 
     Return a dictionary for each rank, with its "result" or "error", and its "warnings".
@@ -44,6 +45,7 @@ def attempt(function, nodes=(1, 1), settings=None, **arguments):
         nodes=nodes,
         settings=settings or {},
         arguments=arguments,
+        device=device,
     )
 
 
@@ -61,14 +63,14 @@ def run_with_gloo(function, ranks, **arguments):
     return list(job.run("drop_in.call", ranks, script=script, arguments=arguments))
 
 
-def call(script, arguments):
+def call(script, arguments, device="cpu"):
     module, name = script.split(".")
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
+    dist.init_process_group(devices.backend(devices.select(device)))
     return getattr(importlib.import_module(module), name)(**arguments)
 
 
-def run_rank(script, nodes, settings, arguments):
+def run_rank(script, nodes, settings, arguments, device="cpu"):
     places = [(node, rank) for node, size in enumerate(nodes) for rank in range(size)]
     index, local_rank = places[int(os.environ["RANK"])]
     os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(nodes[index]))
@@ -78,7 +80,9 @@ def run_rank(script, nodes, settings, arguments):
     with recorded_warnings() as messages:
         warnings.showwarning = lambda *_: None  # only tacit's count
         try:
-            run_in_job(Network(node), lambda: outcome.update(result=call(script, arguments)))
+            run_in_job(
+                Network(node), lambda: outcome.update(result=call(script, arguments, device))
+            )
         except Exception as error:
             outcome.update(error=str(error), traceback=traceback.format_exc())
     return outcome | {"warnings": messages}

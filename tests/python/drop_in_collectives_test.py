@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from hypothesis import strategies
 
+import devices
 import drop_in
 import tacit
 from tacit._ffi._tunnel import Tunnel
@@ -42,7 +43,7 @@ def random_collective(choices, ranks, group):
     if dist.get_rank() not in ranks:
         return name, []
     is_root = dist.get_rank() == root
-    own, *each = torch.randint(4, (1 + len(ranks), *shape)).to(dtype)
+    own, *each = torch.randint(4, (1 + len(ranks), *shape)).to(devices.current, dtype)
     own, each, flat = own.clone(), [one.clone() for one in each], torch.stack(each).flatten()
     objects = ["x" * dist.get_rank()] * len(ranks)
     calls = {
@@ -64,7 +65,10 @@ def random_collective(choices, ranks, group):
     }
     if work := calls[name]():
         work.wait()
-    return name, [objects, *(hash(one.double().numpy().tobytes()) for one in (own, flat, *each))]
+    return name, [
+        objects,
+        *(hash(one.cpu().double().numpy().tobytes()) for one in (own, flat, *each)),
+    ]
 
 
 def random_collectives(count):

@@ -14,6 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
+import devices
 import drop_in
 import papers
 import tacit.torch
@@ -36,7 +37,8 @@ class FirstLayer(nn.Linear):
 def wide_model(seed=1):
     """Return a model whose gradients would take seconds on a `SLOW` link."""
     torch.manual_seed(seed)
-    return nn.Sequential(FirstLayer(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
+    model = nn.Sequential(FirstLayer(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
+    return model.to(devices.current)
 
 
 def adam(parameters, **options):
@@ -82,7 +84,7 @@ def mixed_precision_loop(skips_sync):
     model = DistributedDataParallel(make_model(seed=rank, norm=True))
     ema = copy.deepcopy(model)
     optimizer = make_optimizer(model)
-    scaler = torch.amp.GradScaler("cpu")
+    scaler = torch.amp.GradScaler(devices.current.type)
     for step in range(12):
         optimizer.zero_grad()
         for micro_batch in range(2):
@@ -187,7 +189,9 @@ def sharded(shape, is_wide):
     from torch.distributed.fsdp import fully_shard
 
     model = wide_model() if is_wide else make_model()
-    mesh = init_device_mesh("cpu", tuple(shape), mesh_dim_names=("replicate", "shard"))
+    mesh = init_device_mesh(
+        devices.current.type, tuple(shape), mesh_dim_names=("replicate", "shard")
+    )
     for module in (model[0], model):
         fully_shard(module, mesh=mesh)
     if is_wide:

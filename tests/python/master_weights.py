@@ -11,9 +11,11 @@ class MasterSGD(torch.optim.Optimizer):
     as one "flat" tensor.
     """
 
-    def __init__(self, model, location):
+    def __init__(self, model, location, device=None):
         parameters = list(model.parameters())
-        self.copies = [torch.nn.Parameter(p.detach().float().clone()) for p in parameters]
+        self.copies = [
+            torch.nn.Parameter(p.detach().to(device, torch.float32, copy=True)) for p in parameters
+        ]
         if location == "flat":
             self.copies = [
                 torch.nn.Parameter(torch.cat([p.detach().flatten() for p in self.copies]))
@@ -33,7 +35,7 @@ class MasterSGD(torch.optim.Optimizer):
             if self.location == "state" and not state:
                 state["master"] = p.float()
             master = state["master"] if self.location == "state" else self.copies[k]
-            state["moment"] = 0.9 * state.get("moment", 0) + p.grad.float()
+            state["moment"] = 0.9 * state.get("moment", 0) + p.grad.to(master)
             master.sub_(lr * state["moment"])
             p.copy_(master)
             p.grad = None

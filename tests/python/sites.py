@@ -39,18 +39,27 @@ def train(
     one_cycle=True,
     record_every=5,
     lr=0.003,
+    device="cpu",
+    masters=False,
+    offloads=False,
+    target_mean=0,
     **options,
 ):
     """Train as one site until the job is finished or the file `stop` exists.
 
-    Resume from the site's checkpoint, if any.
+    Resume from the site's checkpoint, if any. `offloads` keeps the master weights or the shards in
+    host memory.
     """
     import torch
     import torch.distributed as dist
 
+    import devices
     import tacit.torch
+    from master_weights import MasterSGD
+    from tacit.torch._replica import _shards
 
     torch.set_num_threads(1)
+    device = devices.select(device)
     directory, rank = pathlib.Path(directory), int(os.environ.get("RANK", 0))
 
     def log(**event):
@@ -58,10 +67,7 @@ def train(
             file.write(json.dumps({"time": time.time(), **event}) + "\n")
 
     def whole_state():
-        return {
-            name: value.full_tensor() if hasattr(value, "full_tensor") else value
-            for name, value in model.state_dict().items()
-        }
+        return {name: _shards.whole(value).cpu() for name, value in model.state_dict().items()}
 
     def checksum(state, skipped=("tracked", "running_mean", "running_var")):
         return zlib.crc32(
@@ -88,16 +94,22 @@ def train(
     )
     if saved:
         model.load_state_dict(saved["model"])
+    model.to(device)
     if parallel:
-        dist.init_process_group("gloo")
+        dist.init_process_group(devices.backend(device))
         for tensor in model.state_dict().values():
             dist.broadcast(tensor, 0)
     trained = torch.nn.parallel.DistributedDataParallel(model) if parallel == "ddp" else model
     if parallel == "fsdp":
-        from torch.distributed.fsdp import fully_shard
+        from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 
-        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
-    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr)
+        mesh = dist.device_mesh.init_device_mesh(device.type, (dist.get_world_size(),))
+        policy = CPUOffloadPolicy(pin_memory=False) if offloads else OffloadPolicy()
+        fully_shard(model, mesh=mesh, offload_policy=policy)
+    if masters:
+        optimizer = MasterSGD(model[1:], "groups", "cpu" if offloads else device)
+    else:
+        optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr)
     cycle = one_cycle and options.get("steps")
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, cycle) if cycle else None
     site = tacit.torch.Site(
@@ -119,9 +131,9 @@ def train(
         if (directory / "leave").exists():
             return site.close()
         # The first loss must be precise.
-        inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype)
+        inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype, device=device)
         optimizer.zero_grad()
-        loss = (trained(inputs) - inputs[:, :7]).square().mean()
+        loss = (trained(inputs) - inputs[:, :7] - target_mean).square().mean()
         loss.backward()
         site.report_loss(loss)
         time.sleep(step_s)

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+import devices
 import tacit.torch
 from tacit.integrations.ddp import HookState, comm_hook
 
@@ -62,7 +63,7 @@ def make_model(seed=1, norm=False):
         torch.nn.Tanh(),
         torch.nn.Linear(16, 3),
     ]
-    return torch.nn.Sequential(*layers)
+    return torch.nn.Sequential(*layers).to(devices.current)
 
 
 def batch(step, rank_of_data=None, size=8):
@@ -75,7 +76,7 @@ def batch(step, rank_of_data=None, size=8):
 
 def loss_of(model, step, **kwargs):
     x, y = batch(step, **kwargs)
-    return torch.nn.functional.cross_entropy(model(x), y)
+    return torch.nn.functional.cross_entropy(model(x.to(devices.current)), y.to(devices.current))
 
 
 def make_optimizer(model, optimizer="sgd"):
@@ -89,7 +90,7 @@ def make_optimizer(model, optimizer="sgd"):
 def values_of(model):
     """Return all parameter values, gathering shards if necessary."""
     full = (p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters())
-    return [round(float(x), 9) for p in full for x in p.detach().flatten()]
+    return [round(float(x), 9) for p in full for x in p.detach().flatten().tolist()]
 
 
 class Run:

@@ -510,6 +510,17 @@ class TestTraining:
             assert re.match(pattern, message, re.DOTALL)
 
 
+def test_a_script_may_copy_its_master_weights_after_the_step():
+    parameter = torch.ones(2, dtype=torch.bfloat16)
+    master = parameter.float()
+    optimizer = torch.optim.SGD([master], 0.5)
+    masters = MasterWeights(optimizer, {"weight": parameter}, None)
+    master.grad = torch.ones(2)
+    optimizer.step()
+    masters.refresh()
+    assert masters.tensors["weight"] is master
+
+
 @pytest.mark.parametrize("replaces_masters", [False, True])
 def test_a_replaced_tensor_is_not_mistaken_for_the_master_weight(replaces_masters):
     model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])

@@ -237,6 +237,10 @@ class MasterWeights:
             if candidates
             else {}
         )
+        known = {name: one for name, one in self.tensors.items() if name in missing}
+        are_wider = all(one.itemsize > missing[name].itemsize for name, one in known.items())
+        if are_wider and set(map(id, known.values())) == set(map(id, candidates)):
+            return known  # the script may copy them to the parameters only after the step
         matches = _match(missing, candidates, 0)
         if len(matches) < len(candidates) and any(
             p.element_size() < 4 for name, p in missing.items() if name not in matches

@@ -11,8 +11,8 @@ import torch
 from ..._ffi._callbacks import Buffer
 from . import _streams
 
-_BUFFER_BYTES = 1 << 26  # a download waits for the GPU once per buffer
-_BUFFERS = 3  # the GPU transfers some while the host copies another
+_BUFFER_BYTES = 1 << 27  # a download waits for the GPU once per buffer
+_BUFFERS = 2  # the GPU transfers one while the host copies the other
 _ALIGNMENT = 256
 
 

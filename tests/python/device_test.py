@@ -107,11 +107,11 @@ def test_sites_on_the_device_and_on_the_cpu_share_one_model(cluster, device):
 
 def train_with_defect(defect, **options):
     new_groups = dist.new_subgroups_by_enumeration
-    allocated = Term.allocated
+    uploaded = Term.uploaded
     patches = {
         "cpu tensor": (dist, "new_subgroups_by_enumeration", lambda *args, **_: new_groups(*args)),
         "missing wait": (_staging._PinnedBuffer, "record", mock.Mock()),
-        "wrong device": (Term, "allocated", lambda term, _: allocated(term, "strict:0")),
+        "wrong device": (Term, "uploaded", lambda term, _: uploaded(term, "strict:0")),
     }
     with mock.patch.object(*patches[defect]):
         return sites.train(**options)

@@ -9,13 +9,15 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 
 import job
 import tacit.torch
 from tacit._ffi._callbacks import Pass, PassKind, SparseTerm
 from tacit.torch._device._kernels import HostKernels
-from tacit.torch._device._terms import Format
+from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Update
+from tacit.torch._replica._checksums import checksum
 from tacit.torch._replica._flat import FlatView
 from tacit.torch._replica._ranks import Ranks
 from tacit.torch._sites import _sharded
@@ -67,30 +69,29 @@ def test_a_site_neither_loses_its_change_nor_undoes_that_of_another(cluster, dty
     assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
 
 
-def run_random_rounds(weights, ranks):
+def run_random_rounds(tensors, ranks):
     """Train with changing formats and slices.
 
     Each message returns as the next mean, sometimes in a pass of its own.
+    Return the checksums of the trained and of the shared model.
     """
-    choices, noise, model = (
-        random.Random(0),
-        torch.Generator().manual_seed(0),
-        FlatView([weights], ranks),
-    )
-    state, mean, buffers = (
-        _sharded.ShardedState(model, ranks, on_device=False, row_moments=None),
-        {},
-        [],
-    )
+    choices = random.Random(0)
+    noise = torch.Generator().manual_seed(0)
+    model = FlatView(tensors, ranks)
+    size = len(model.span)
+    state = _sharded.ShardedState(model, ranks, on_device=False, row_moments=None)
+    mean = {}
+    buffers = []
     for _ in range(12):
-        weights += 0.02 * torch.randn(len(weights), generator=noise)
+        change = 0.02 * torch.randn(size, generator=noise)
+        model.write(model.span, model.read(model.span) + change)
         layout, slices = (
             choices.choice([Format(1, 7), Format(3), Format(83), Format(1023)]),
             choices.choice([1, 1, 5]),
         )
         own = (SparseTerm * slices)()
         for k, (low, high) in enumerate(
-            itertools.pairwise(len(weights) * k // slices for k in range(slices + 1))
+            itertools.pairwise(size * k // slices for k in range(slices + 1))
         ):
             buffers.append(torch.zeros(layout.bytes(high - low), dtype=torch.uint8))
             own[k] = SparseTerm(
@@ -104,22 +105,99 @@ def run_random_rounds(weights, ranks):
         )
         state.run(PassKind.SEND, Update.view_of(send), model)
         mean = {"mean": own, "mean_count": slices}
-    return weights
+    trained = list(map(whole_checksum, tensors))
+    state.load_shared(model)
+    return [trained, list(map(whole_checksum, tensors)), state.checksum(model.span)]
 
 
-def hash_random_rounds():
+def whole_checksum(tensor):
+    return checksum(tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor)
+
+
+def sharded(tensor, dim, mesh):
+    if dim is None:
+        return tensor
+    from torch.distributed.tensor import Shard, distribute_tensor
+
+    return distribute_tensor(tensor, mesh, [Shard(dim)])
+
+
+def hash_random_rounds(models):
     make_model()
-    ranks, cases = Ranks(), itertools.product((2, 150_001), (torch.float32, torch.bfloat16))
+    ranks = Ranks()
+    mesh = init_device_mesh("cpu", (ranks.size,))
+    # A pass then takes several waves.
+    _sharded.PIECE = HostKernels.piece = 1 << 16
     return [
-        hash(tuple(run_random_rounds(torch.ones(size, dtype=dtype), ranks).tolist()))
-        for size, dtype in cases
+        run_random_rounds(
+            [sharded(torch.ones(shape, dtype=dtype), dim, mesh) for shape, dim in model], ranks
+        )
+        for model, dtype in itertools.product(models, (torch.float32, torch.bfloat16))
     ]
 
 
-def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks():
-    assert job.run("site_state_test.hash_random_rounds", 3) == 3 * job.run(
-        "site_state_test.hash_random_rounds", 1
+# Each tensor has a shape, and the dimension along which it is sharded.
+REPLICATED = [[(2, None)], [(150_001, None)]]
+SHARDED = [
+    [((2, 70_000), 0)],  # the third rank has no rows
+    [(5, 0), ((701, 300), 0), (300, None), ((400, 350), 1), ((7, 33_000), 0), (1, 0)],
+]
+
+
+@pytest.mark.parametrize(
+    "models",
+    [REPLICATED, pytest.param(SHARDED, marks=pytest.mark.fsdp)],
+    ids=["replicated", "sharded"],
+)
+def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models):
+    alone = job.run("site_state_test.hash_random_rounds", 1, models=models)
+    for ranks in (2, 3):
+        assert job.run("site_state_test.hash_random_rounds", ranks, models=models) == ranks * alone
+
+
+def count_collectives_of_llama_7b(group_size):
+    """Return the bytes of each transfer of rank 0 in a round of four sites, and their limit."""
+    from torch.distributed.tensor import DTensor, Shard
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=8)
+    mesh = init_device_mesh("cpu", (8,))
+    layer = 4 * [(4096, 4096)] + 2 * [(11008, 4096)] + [(4096, 11008)] + 2 * [(4096,)]
+    tensors = [
+        DTensor.from_local(torch.empty(rows // 8, *columns, device="meta"), mesh, [Shard(0)])
+        for rows, *columns in [(32000, 4096), *32 * layer, (4096,), (32000, 4096)]
+    ]
+    sizes = []
+
+    def count(tensor, *_, **__):
+        sizes.append(tensor.nbytes)
+
+    dist.reduce = dist.broadcast = count
+    ranks = mock.Mock(rank=0, size=8, members=range(8), gather=lambda one: [one], move=count)
+    torch.autocast = _sharded._staging.copy = mock.MagicMock()
+    torch.Tensor.cpu = lambda tensor: tensor
+    _sharded.kernels_for = lambda _: mock.Mock(piece=1 << 24)
+    model = FlatView(tensors, ranks)
+    model._staging = model.device
+    state = _sharded.ShardedState(model, ranks, on_device=True, row_moments=None)
+    layout = Format(group_size)
+    data = torch.empty(layout.bytes(len(model.span)), dtype=torch.uint8, device="meta")
+    term = Term(model.span, 1, layout, data)
+    for _ in range(2):  # the first round with a format also moves state
+        sizes.clear()
+        state.run(PassKind.SEND, Update([term], 4 * [term], 1, 1, 0, 0, 0, [], range(0)), model)
+    return sizes, 2 * 4 * len(data) + 0.02 * 4 * len(model.span)
+
+
+@pytest.mark.full
+@pytest.mark.fsdp
+@pytest.mark.parametrize("group_size", [83, 1023])
+def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site(group_size):
+    [(sizes, max_bytes)] = job.run(
+        "site_state_test.count_collectives_of_llama_7b", 1, group_size=group_size
     )
+    # A few more carry the leader's call, and the sums of the moments and of the results.
+    assert 0 < len(sizes) <= 40 and sum(sizes) <= max_bytes
 
 
 def test_an_error_in_a_pass_leaves_usable_weights():
@@ -128,7 +206,7 @@ def test_an_error_in_a_pass_leaves_usable_weights():
         raise MemoryError
 
     with mock.patch.object(HostKernels, "sender", return_value=fail), pytest.raises(MemoryError):
-        run_random_rounds(weights := torch.ones(1000), Ranks())
+        run_random_rounds([weights := torch.ones(1000)], Ranks())
     assert (weights - 1).abs().max() < 0.2
 
 
@@ -193,5 +271,5 @@ def test_only_the_training_thread_accesses_the_state(cluster):
 def test_an_alias_of_a_channels_last_weight_can_be_written_back():
     weight = torch.ones(8, 4, 1, 1).to(memory_format=torch.channels_last)
     view = FlatView([weight], None)
-    view.write(view.span, 0, view.read(view.span, 0, may_alias=True).add_(1))
+    view.write(view.span, view.read(view.span).add_(1))
     assert weight.eq(2).all()

@@ -34,8 +34,7 @@ class Storage:
         view = self.views[source[0].role, source[0].index]
         whole = range(source[0].first, source[0].first + buffer[0].size)
         for span in pieces(whole):
-            if (values := view.read(span, 0)) is not None:
-                _staging.copy(part(_staging.host_tensor(buffer[0]), whole, span), values)
+            _staging.copy(part(_staging.host_tensor(buffer[0]), whole, span), view.read(span))
 
     def write(self, target: Pointer[Range], buffer: Pointer[Buffer]) -> None:
         view = self.views[target[0].role, target[0].index]
@@ -43,7 +42,7 @@ class Storage:
         for span in pieces(whole):
             values = torch.empty(len(span), dtype=torch.float32, device=view.device)
             _staging.copy(values, part(_staging.host_tensor(buffer[0]), whole, span))
-            view.write(span, 0, values)
+            view.write(span, values)
 
     def synchronize(self) -> None:
         if (view := self.views.get((Role.PARAMETERS, 0))) is not None:

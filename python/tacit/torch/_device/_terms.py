@@ -72,17 +72,16 @@ class Term:
     def __reduce__(self) -> tuple[object, ...]:
         return Term, (self.span, self.weight, self.layout, self.data.to("meta"))
 
-    def allocated(self, device: torch.device) -> Term:
-        """Return undefined blocks like these on a device."""
-        data = torch.empty_like(self.data, device=device)
+    def stored_in(self, data: torch.Tensor) -> Term:
+        """Return blocks like these in the memory of a device."""
         return Term(self.span, self.weight, self.layout, data, True)
 
     def uploaded(self, device: torch.device) -> Term:
         if self.is_uploaded:
             return self
-        copy = self.allocated(device)
-        _staging.copy(copy.data, self.data)
-        return copy
+        data = torch.empty_like(self.data, device=device)
+        _staging.copy(data, self.data)
+        return self.stored_in(data)
 
     def covering(self, span: range) -> Term:
         """Return the blocks that overlap a range."""

@@ -29,6 +29,18 @@ def pieces(span: range, size: int = PIECE) -> list[range]:
     return [span[first : first + size] for first in range(0, len(span), size)]
 
 
+def concatenate(vectors: list[torch.Tensor]) -> torch.Tensor:
+    """Like `torch.cat`, but does not copy a single vector."""
+    return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
+
+
+class Segment(NamedTuple):
+    """Elements of the vector that belong to one rank."""
+
+    span: range
+    owner: int
+
+
 class _Shard:
     """This rank's block of a tensor whose elements are `span` of the vector."""
 
@@ -97,6 +109,15 @@ def row_sums(tensor: torch.Tensor, columns: int) -> torch.Tensor:
     return sums
 
 
+def _exclusive_segments(tensor: Any, span: range, ranks: int) -> list[Segment]:
+    """Return the ranks' rows of a tensor if each has different ones, as with `fully_shard`."""
+    for k, placement in enumerate(getattr(tensor, "placements", ())):
+        if span and placement.is_shard(0) and tensor.device_mesh.size(k) == ranks:
+            size = -(-len(tensor) // ranks) * tensor.shape[1:].numel()
+            return [Segment(rows, rank) for rank, rows in enumerate(pieces(span, size))]
+    return []
+
+
 class _Slices(NamedTuple):
     tensors: list[torch.Tensor]
     sizes: list[int]
@@ -109,11 +130,12 @@ def _addresses(tensors: Iterable[Any]) -> list[object]:
 class FlatView:
     """The concatenation of tensors that all ranks hold, or hold a shard of.
 
-    `read` and `write` are collective.
-
     Args:
         tensors: The tensors, which must not move while the view is in use.
         ranks: Their ranks, or None to access only this rank's copy.
+
+    Attributes:
+        exclusive: The ranges that one rank holds alone, in order.
     """
 
     def __init__(self, tensors: Iterable[Any], ranks: Ranks | None) -> None:
@@ -131,6 +153,13 @@ class FlatView:
             shard.is_distributed for shard in self._shards
         )
         self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
+        self.exclusive = [Segment(self.span, 0)]
+        if len(self._members) > 1:
+            self.exclusive = [
+                segment
+                for tensor, shard in zip(tensors, self._shards)
+                for segment in _exclusive_segments(tensor, shard.span, len(self._members))
+            ]
         # Shards that are offloaded to the host communicate through the device of their mesh.
         self._staging = (
             tensors[0].device_mesh.device_type if self._shards[0].is_distributed else self.device
@@ -142,37 +171,54 @@ class FlatView:
         """Return whether the view still refers to the memory of its tensors."""
         return _addresses(tensors) == self._addresses
 
-    def read(self, span: range, owner: int, may_alias: bool = False) -> torch.Tensor | None:
-        """Return some elements on the rank `owner`, and None on the others.
+    def exclusive_prefix(self, span: range, rank: int) -> range:
+        """Return the first elements of a range, as far as they are in a rank's own shard."""
+        index = bisect.bisect_right(self.exclusive, span.start, key=lambda one: one.span.start) - 1
+        if index < 0 or self.exclusive[index].owner != rank:
+            return span[:0]
+        return overlap(span, self.exclusive[index].span)
 
-        Writing back an alias costs nothing.
+    def gather(self, spans: list[range], owner: int) -> torch.Tensor | None:
+        """Return the concatenated ranges on the rank `owner`, and None on the others. Collective.
+
+        The result may be an alias, as with `read`.
         """
         is_owner = self._rank == owner
-        if not (is_owner or self._is_sharded):
-            return None
-        if may_alias and not self._is_sharded:
-            shard, *others = self._overlapping(span)
-            if not others and shard.local.dtype == torch.float32 and shard.local.is_contiguous():
-                return part(shard.local.view(-1), shard.span, span)
-        values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
-        if not self._is_sharded and (slices := self._slices_of(span)):
-            return torch.cat(slices.tensors, out=values)
-        if self._is_sharded:
-            values.fill_(-0.0)  # the sum then keeps the sign of a zero
-        for shard in self._overlapping(span):
-            if shard.is_first_copy if shard.is_distributed else is_owner:
-                shard.copy(span, values, stores=False)
-        if self._is_sharded:
-            dist.reduce(values, self._members[owner], group=self._group)
+        if not self._is_sharded:
+            return concatenate(list(map(self.read, spans))) if is_owner else None
+        # The sum then keeps the sign of a zero.
+        values = self._buffer_for(spans).fill_(-0.0)
+        for span, target in zip(spans, values.split_with_sizes(list(map(len, spans)))):
+            for shard in self._overlapping(span):
+                if shard.is_first_copy if shard.is_distributed else is_owner:
+                    shard.copy(span, target, stores=False)
+        dist.reduce(values, self._members[owner], group=self._group)
         return values if is_owner else None
 
-    def write(self, span: range, owner: int, values: torch.Tensor | None) -> None:
-        """Store the values of the rank `owner`. The others pass None."""
+    def scatter(self, spans: list[range], owner: int, values: torch.Tensor | None) -> None:
+        """Invert `gather`. Collective."""
         if values is None:
-            values = torch.empty(len(span), dtype=torch.float32, device=self._staging)
+            values = self._buffer_for(spans)
         if len(self._members) > 1:
             values = values.to(self._staging)
             dist.broadcast(values, self._members[owner], self._group)
+        for span, source in zip(spans, values.split_with_sizes(list(map(len, spans)))):
+            self.write(span, source)
+
+    def read(self, span: range) -> torch.Tensor:
+        """Return elements that this rank holds: as an alias if possible, or else as a copy."""
+        shards = list(self._overlapping(span))
+        if len(shards) == 1 and shards[0].is_plain_on(self.device):
+            return part(shards[0].local.view(-1), shards[0].span, span)
+        values = torch.empty(len(span), dtype=torch.float32, device=self.device)
+        if slices := self._slices_of(span):
+            return torch.cat(slices.tensors, out=values)
+        for shard in shards:
+            shard.copy(span, values, stores=False)
+        return values
+
+    def write(self, span: range, values: torch.Tensor) -> None:
+        """Store those of the elements that this rank holds. Writing back an alias costs nothing."""
         if values.device == self.device and (slices := self._slices_of(span)):
             torch._foreach_copy_(slices.tensors, values.split_with_sizes(slices.sizes))
             return
@@ -195,6 +241,9 @@ class FlatView:
                 narrow.copy_(narrow.to(dtype))
         return values
 
+    def _buffer_for(self, spans: list[range]) -> torch.Tensor:
+        return torch.empty(sum(map(len, spans)), dtype=torch.float32, device=self._staging)
+
     def _slices_of(self, span: range) -> _Slices | None:
         """Return the elements of several tensors, if one operation can copy them all."""
         if span in self._slices:
@@ -203,7 +252,7 @@ class FlatView:
             self._slices.clear()
         shards = list(self._overlapping(span))
         slices = None
-        if len(shards) > 1 and all(shard.is_plain_on(self._staging) for shard in shards):
+        if len(shards) > 1 and all(shard.is_plain_on(self.device) for shard in shards):
             tensors = [
                 part(one.local.view(-1), one.span, overlap(span, one.span)) for one in shards
             ]

@@ -424,7 +424,7 @@ def _declare(session: Session, role: Role, tensors: Tensors, is_rounded: bool = 
 def _gather(view: FlatView, whole: range, vector: torch.Tensor | None) -> None:
     """Copy a range of tensors to a vector in the host memory of rank 0."""
     for span in pieces(whole):
-        values = view.read(span, 0, may_alias=True)
+        values = view.gather([span], 0)
         if values is not None and vector is not None:
             _staging.copy(part(vector, whole, span), values)
 
@@ -432,7 +432,7 @@ def _gather(view: FlatView, whole: range, vector: torch.Tensor | None) -> None:
 def _scatter(vector: torch.Tensor | None, whole: range, view: FlatView) -> None:
     """Invert `_gather`."""
     for span in pieces(whole):
-        view.write(span, 0, None if vector is None else part(vector, whole, span))
+        view.scatter([span], 0, None if vector is None else part(vector, whole, span))
 
 
 def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import bisect
+import collections
 import contextlib
 import dataclasses
 import itertools
 from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
 import torch
 
@@ -16,15 +19,31 @@ from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import MAX_BLOCK_SIZE, Term
 from .._device._update import Piece, Update
 from .._replica._checksums import model_checksum
-from .._replica._flat import PIECE, FlatView, overlap, part, pieces
+from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
 from .._replica._ranks import Ranks
+from ._ownership import Ownership
+
+_MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
+
+
+class _Split(NamedTuple):
+    """A piece of the model, of which its owner holds the first elements alone."""
+
+    span: range
+    local: range
+    remote: range
+
+
+# The pieces on which the ranks work at the same time, by rank.
+_Wave = tuple[list[_Split], ...]
 
 
 class ShardedState:
     """Implements `tacit_storage.run_pass`. All methods are collective.
 
-    Each rank owns a range of the shared model, of the residual and of the drift. The trained model
-    is `shared + drift`, plus the change that training has made since the last pass.
+    Each rank owns segments of the shared model, of the residual and of the drift. The trained model
+    is `shared + drift`, plus the change that training has made since the last pass. The segments
+    follow the model's shards, if any, so ranks exchange only the weights at their ends.
 
     Args:
         model: The trained weights.
@@ -47,32 +66,30 @@ class ShardedState:
         self._piece = min(ranks.gather(self._kernels.piece))
         if ranks.size > 1:  # temporaries shrink with the state, but each piece takes a collective
             self._piece = max(PIECE, self._piece // ranks.size)
-        self._bounds = [len(model.span) * k // ranks.size for k in range(ranks.size + 1)]
-        self._owned = list(itertools.starmap(range, itertools.pairwise(self._bounds)))  # by rank
-        # A range later grows to the end of a block; see _align.
+        self._span = model.span
+        self._unaligned = Ownership.of(model, ranks.size)
+        self._ownership = self._unaligned
+        # A segment later grows to the end of a block.
         self._held = [
-            model.span[owned.start : owned.stop + MAX_BLOCK_SIZE] for owned in self._owned
+            model.span[owned.start : owned.stop + MAX_BLOCK_SIZE]
+            for owned in self._owned(model.span)
         ]
-        self._shared = torch.zeros(
-            len(self._held[ranks.rank]), dtype=torch.float32, device=self._device
-        )
+        self._offsets = [0, *itertools.accumulate(map(len, self._held))]
+        self._shared = torch.zeros(self._offsets[-1], dtype=torch.float32, device=self._device)
         self._residual = torch.zeros_like(self._shared)
         self._drift = torch.zeros_like(self._shared, dtype=torch.bfloat16)
         self._written = model  # knows the precision with which the last pass has written
         self._is_intact = True
         with self._passing():
-            self._visit(
-                model,
-                self._even_pieces(),
-                lambda span, own: self._part(self._shared, span).copy_(own),
-                writes=False,
-            )
+            for wave in self._waves(model, []):
+                for split, values in self._read_wave(model, wave):
+                    self._part(self._shared, split.span).copy_(values)
 
     def run(self, kind: PassKind, update: Update, model: FlatView) -> torch.Tensor | None:
         """Run a pass. If it measures anything, return its squared norm followed by its samples."""
         with self._passing():
             if kind == PassKind.SEND:
-                return self._ranks.sum(_to_host(self._take_update(model, update)))
+                return self._ranks.sum(self._take_update(model, update))
             if kind == PassKind.MEASURE:
                 return self._ranks.sum(_to_host(self._squared_norm()))
             if kind == PassKind.APPLY:
@@ -104,9 +121,10 @@ class ShardedState:
 
     def checksum(self, span: range) -> int:
         """Return the checksum of a range of the shared model. Each rank reads only its own part."""
-        owned = overlap(span, self._owned[self._ranks.rank])
-        own = model_checksum(owned, self._part(self._shared, owned))
-        return int(self._ranks.sum(_to_host(own)))
+        total = torch.zeros(1, dtype=torch.int64, device=self._device)
+        for owned in self._owned(span):
+            total += model_checksum(owned, self._part(self._shared, owned))
+        return int(self._ranks.sum(_to_host(total)))
 
     def read(self, span: range, values: torch.Tensor | None) -> None:
         """Copy a range of the shared model to the host memory of rank 0."""
@@ -126,52 +144,58 @@ class ShardedState:
         mean = self._distribute(update.mean)
         own = self._distribute(update.own)
 
-        def apply_piece(span: range, values: torch.Tensor) -> torch.Tensor:
-            piece = self._piece_of(span, values)
-            values.sub_(self._written.round(span, piece.start()))
+        def apply_piece(piece: Piece) -> None:
+            span = piece.span
+            piece.model.sub_(self._written.round(span, piece.start()))
             self._kernels.add_all(mean, span, piece.shared)
             self._kernels.add_all(own, span, piece.residual)
             piece.drift.copy_(update.share * piece.residual)
-            return values.add_(model.round(span, piece.start()))
+            piece.model.add_(model.round(span, piece.start()))
 
-        self._visit(model, self._even_pieces(), apply_piece)
-        self._written = model
+        self._update_model(model, [], apply_piece)
 
     def _replay(self, update: Update) -> None:
         mean = self._distribute(update.mean)
-        for span in self._even_pieces()[self._ranks.rank]:
+        for span in self._own_pieces():
             self._kernels.add_all(mean, span, self._part(self._shared, span))
 
     def _squared_norm(self) -> torch.Tensor:
-        owned = self._part(self._shared, self._owned[self._ranks.rank]).split(self._piece)
-        return torch.stack([piece.dot(piece) for piece in owned]).sum(0, keepdim=True)
+        total = self._shared.new_zeros(1)
+        for span in self._own_pieces():
+            values = self._part(self._shared, span)
+            total += values.dot(values)
+        return total
 
     def _take_update(self, model: FlatView, update: Update) -> torch.Tensor:
         """Run `TACIT_PASS_SEND`.
 
         Return this rank's part of the change's squared norm, followed by that of its samples.
         """
-        spans = self._align(update.own) if update.own else self._even_pieces()
+        if update.own:
+            self._change_ownership(self._unaligned.aligned(update.own))
         mean = self._distribute(update.mean)
-        held = self._held[self._ranks.rank]
-        own = [term.covering(held).allocated(self._device) for term in update.own]
-        results = torch.zeros(1 + len(update.sampled), dtype=torch.float32, device=self._device)
         if update.matrices:
             self._measure_rows(update)
-        local = dataclasses.replace(update, own=own, mean=mean)
-        send = self._kernels.sender(local, results)
+        blocks = self._blocks_by_owner(update.own)
+        # One buffer has the results and the message, so that the host waits for the device once.
+        sizes = [4 * (1 + len(update.sampled))]
+        sizes += [len(term.data) for term in blocks[self._ranks.rank]]
+        output = torch.empty(sum(sizes), dtype=torch.uint8, device=self._device)
+        results, *buffers = output.split_with_sizes(sizes)
+        own = list(map(Term.stored_in, blocks[self._ranks.rank], buffers))
+        send = self._kernels.sender(
+            dataclasses.replace(update, own=own, mean=mean), results.view(torch.float32).zero_()
+        )
 
-        def send_piece(span: range, values: torch.Tensor) -> torch.Tensor:
-            piece = self._piece_of(span, values)
-            if self._written.rounds(span):  # the rounding error is not a change
-                values.sub_(self._written.round(span, piece.start())).add_(piece.start())
+        def send_piece(piece: Piece) -> None:
+            if self._written.rounds(piece.span):  # the rounding error is not a change
+                piece.model.sub_(self._written.round(piece.span, piece.start())).add_(piece.start())
             send(piece)
-            return values
 
-        self._visit(model, spans, send_piece)
-        self._written = model
-        self._collect(own, update.own)
-        return results
+        self._update_model(model, update.own, send_piece)
+        output = _to_host(output)
+        self._collect(output[len(results) :], blocks)
+        return output[: len(results)].view(torch.float32)
 
     def _measure_rows(self, update: Update) -> None:
         moments = self._ranks.sum(self._row_moments(matrix.index for matrix in update.matrices))
@@ -180,89 +204,127 @@ class ShardedState:
         ):
             torch.div(own, own.mean(), out=matrix.own)
 
-    def _piece_of(self, span: range, values: torch.Tensor) -> Piece:
-        return Piece(span, values, *self._state_of(span))
+    # Access to the trained model.
 
-    def _state_of(self, span: range) -> list[torch.Tensor]:
-        return [self._part(vector, span) for vector in (self._shared, self._residual, self._drift)]
+    def _update_model(
+        self, model: FlatView, message: list[Term], function: Callable[[Piece], None]
+    ) -> None:
+        """Let a function change each piece of the model on its owner."""
+
+        def update(split: _Split, values: torch.Tensor) -> torch.Tensor:
+            piece = Piece(split.span, values, *self._state_of(split.span))
+            try:
+                function(piece)
+            except BaseException:
+                # The parameters may hold an intermediate result, and the script may yet save them.
+                values.copy_(piece.shared)
+                raise
+            return values
+
+        for wave in self._waves(model, message):
+            self._write_wave(model, wave, itertools.starmap(update, self._read_wave(model, wave)))
+        self._written = model
 
     def _write_shared(self, model: FlatView) -> None:
-        for owner, spans in enumerate(self._even_pieces()):
-            for span in spans:
-                model.write(
-                    span,
-                    owner,
-                    self._part(self._shared, span) if owner == self._ranks.rank else None,
-                )
+        for wave in self._waves(model, []):
+            shared = (self._part(self._shared, split.span) for split in wave[self._ranks.rank])
+            self._write_wave(model, wave, shared)
 
-    def _visit(
-        self,
-        model: FlatView,
-        spans: list[list[range]],
-        function: Callable[[range, torch.Tensor], torch.Tensor],
-        writes: bool = True,
-    ) -> None:
-        """Replace each piece of the model with the result of a function on its owner.
+    def _waves(self, model: FlatView, message: list[Term]) -> Iterator[_Wave]:
+        """Cut the segments into pieces of whole blocks, and group them to bound the temporaries."""
+        size = self._piece - (self._piece % message[0].layout.block_size if message else 0)
+        limit = max(self._piece, len(self._span) // self._ranks.size // _MAX_WAVES)
+        splits: list[list[_Split]] = [[] for _ in range(self._ranks.size)]
+        for whole in [term.span for term in message] or [self._span]:
+            for owned, owner in self._ownership.segments(whole):
+                for span in pieces(owned, size):
+                    local = model.exclusive_prefix(span, owner)
+                    splits[owner].append(_Split(span, local, span[len(local) :]))
+        return itertools.zip_longest(*(_batches(own, limit) for own in splits), fillvalue=[])
 
-        The ranks work at the same time.
-        """
-        rank = self._ranks.rank
-        for wave in itertools.zip_longest(*spans):
-            values = {
-                owner: model.read(span, owner, may_alias=True)
-                for owner, span in enumerate(wave)
-                if span
-            }
-            if (own := values.get(rank)) is not None:
-                try:
-                    values[rank] = function(wave[rank], own.to(self._device))
-                except BaseException:
-                    # The parameters may hold an intermediate result, and the script may still save
-                    # them.
-                    if writes:
-                        own.copy_(self._part(self._shared, wave[rank]))
-                    raise
-            for owner, result in values.items() if writes else ():
-                model.write(wave[owner], owner, result)
+    def _read_wave(self, model: FlatView, wave: _Wave) -> Iterator[tuple[_Split, torch.Tensor]]:
+        """Exchange a wave's remote elements, and return this rank's pieces, to be read lazily."""
+        received: dict[range, torch.Tensor] = {}
+        for owner, spans in _remote_spans(wave):
+            if (values := model.gather(spans, owner)) is not None:
+                received = dict(zip(spans, values.split_with_sizes(list(map(len, spans)))))
 
-    def _even_pieces(self) -> list[list[range]]:
-        return [pieces(owned, self._piece) for owned in self._owned]
+        def read(split: _Split) -> tuple[_Split, torch.Tensor]:
+            parts = [model.read(split.local)] if split.local else []
+            parts += [received[split.remote]] if split.remote else []
+            return split, concatenate([one.to(self._device) for one in parts])
 
-    def _align(self, message: list[Term]) -> list[list[range]]:
-        """Give each block of a message one owner, and return each rank's pieces.
+        return map(read, wave[self._ranks.rank])
 
-        Blocks move if the format changes.
-        """
-        ends = [
-            sum(len(term.covering(range(bound)).span) for term in message) for bound in self._bounds
-        ]
-        before = self._owned
-        self._owned = list(itertools.starmap(range, itertools.pairwise(ends)))
-        for (source, old), (target, new) in itertools.product(
-            enumerate(before), enumerate(self._owned)
-        ):
-            if source != target and (moved := overlap(old, new)):
-                self._move(moved, source, target)
-        size = self._piece - self._piece % message[0].layout.block_size
-        return [
-            [span for term in message for span in pieces(overlap(owned, term.span), size)]
-            for owned in self._owned
-        ]
+    def _write_wave(self, model: FlatView, wave: _Wave, results: Iterable[torch.Tensor]) -> None:
+        """Store the new values of this rank's pieces, and exchange the remote elements."""
+        remote = []
+        for split, values in zip(wave[self._ranks.rank], results):
+            if not split.local:
+                remote.append(values)
+                continue
+            model.write(split.local, values[: len(split.local)])
+            if split.remote:
+                remote.append(values[len(split.local) :].clone())  # a view would keep the piece
+        for owner, spans in _remote_spans(wave):
+            model.scatter(spans, owner, concatenate(remote) if owner == self._ranks.rank else None)
 
-    def _move(self, span: range, source: int, target: int) -> None:
-        if self._ranks.rank in (source, target):
-            for tensor in self._state_of(span):
-                self._ranks.move(staged := tensor.cpu(), source, target)
-                tensor.copy_(staged)
+    # Transfers between the ranks' hosts.
 
-    def _collect(self, parts: list[Term], message: list[Term]) -> None:
-        """Copy each rank's blocks to the message on rank 0."""
-        for own, whole in zip(parts, message):
-            for owner, owned in enumerate(self._owned):
-                data = whole.covering(owned).data
-                if owner == self._ranks.rank:
-                    data = _to_host(own.covering(owned).data, data if owner == 0 else None)
-                self._ranks.move(data, owner, 0)
+    def _change_ownership(self, new: Ownership) -> None:
+        """Move the state of the elements whose blocks have a new owner, after a new format."""
+        if new == self._ownership:
+            return
+        moved = collections.defaultdict(list)
+        for before, source in self._ownership.segments(self._span):
+            for span, target in new.segments(before):
+                if source != target and self._ranks.rank in (source, target):
+                    moved[source, target] += self._state_of(span)
+        for source, target in sorted(moved):
+            self._move(moved[source, target], source, target)
+        self._ownership = new
+
+    def _distribute(self, terms: list[Term]) -> list[Term]:
+        """Return rank 0's terms in host memory. Other ranks receive only their own blocks."""
+        if self._ranks.rank > 0:
+            terms = [
+                dataclasses.replace(term, data=torch.empty_like(term.data, device="cpu"))
+                for term in terms
+            ]
+        for owner, blocks in self._blocks_by_owner(terms).items():
+            self._move([term.data for term in blocks], 0, owner)
+        return terms
+
+    def _collect(self, own: torch.Tensor, blocks: dict[int, list[Term]]) -> None:
+        """Copy the bytes of each rank's blocks to their places in the message on rank 0."""
+        if self._ranks.rank > 0:
+            self._ranks.move(own, self._ranks.rank, 0)
+            return
+        _unpack(own, [term.data for term in blocks[0]])
+        for owner, terms in blocks.items():
+            self._move([term.data for term in terms], owner, 0)
+
+    def _blocks_by_owner(self, terms: list[Term]) -> dict[int, list[Term]]:
+        """Return the blocks that overlap this rank's segments, or on rank 0 each rank's."""
+        owners = range(self._ranks.size) if self._ranks.rank == 0 else [self._ranks.rank]
+        blocks: dict[int, list[Term]] = {owner: [] for owner in owners}
+        for term in terms:
+            for span, owner in self._ownership.segments(term.span):
+                if owner in blocks:
+                    blocks[owner].append(term.covering(span))
+        return blocks
+
+    def _move(self, vectors: list[torch.Tensor], source: int, target: int) -> None:
+        """Copy vectors from one rank to another in one transfer. Only these two may call it."""
+        if source == target or not vectors:
+            return
+        parts = [vector.view(torch.uint8) for vector in vectors]
+        if self._ranks.rank == source:
+            self._ranks.move(concatenate(parts).cpu(), source, target)
+        else:
+            packed = torch.empty(sum(map(len, parts)), dtype=torch.uint8, device="cpu")
+            self._ranks.move(packed, source, target)
+            _unpack(packed.to(parts[0].device), parts)
 
     def _staged_parts(
         self, span: range, values: torch.Tensor | None
@@ -274,24 +336,24 @@ class ShardedState:
         values = (
             torch.empty(len(span), dtype=torch.float32, device="cpu") if values is None else values
         )
-        for owner, owned in enumerate(self._owned):
-            if common := overlap(span, owned):
-                yield owner, common, part(values, span, common)
+        for common, owner in self._ownership.segments(span):
+            yield owner, common, part(values, span, common)
 
-    def _distribute(self, terms: list[Term]) -> list[Term]:
-        """Return this rank's blocks of rank 0's terms, in host memory."""
-        ranks = self._ranks
-        local = []
-        for whole in terms:
-            term = whole.covering(self._held[ranks.rank])
-            data = term.data if ranks.rank == 0 else torch.empty_like(term.data, device="cpu")
-            for owner, held in enumerate(self._held):
-                ranks.move(whole.covering(held).data if ranks.rank == 0 else data, 0, owner)
-            local.append(dataclasses.replace(term, data=data))
-        return local
+    # This rank's state.
+
+    def _owned(self, span: range) -> list[range]:
+        return [one.span for one in self._ownership.segments(span) if one.owner == self._ranks.rank]
+
+    def _own_pieces(self) -> list[range]:
+        return [span for owned in self._owned(self._span) for span in pieces(owned, self._piece)]
+
+    def _state_of(self, span: range) -> list[torch.Tensor]:
+        return [self._part(vector, span) for vector in (self._shared, self._residual, self._drift)]
 
     def _part(self, vector: torch.Tensor, span: range) -> torch.Tensor:
-        return part(vector, self._held[self._ranks.rank], span)
+        index = bisect.bisect_right(self._held, span.start, key=lambda held: held.start) - 1
+        first = self._offsets[index] + span.start - self._held[index].start
+        return vector[first : first + len(span)]
 
     @contextlib.contextmanager
     def _passing(self) -> Iterator[None]:
@@ -304,9 +366,32 @@ class ShardedState:
             torch.autocast(self._device.type, enabled=False),
         ):
             yield
-        if self._device.type == "cuda":  # the session may then reuse the messages' memory
-            torch.cuda.current_stream(self._device).synchronize()
         self._is_intact = was_intact
+
+
+def _batches(splits: list[_Split], limit: int) -> Iterator[list[_Split]]:
+    """Yield consecutive pieces with at most `limit` remote elements."""
+    batch: list[_Split] = []
+    size = 0
+    for split in splits:
+        if size + len(split.remote) > limit:
+            yield batch
+            batch = []
+            size = 0
+        batch.append(split)
+        size += len(split.remote)
+    yield batch
+
+
+def _remote_spans(wave: _Wave) -> Iterator[tuple[int, list[range]]]:
+    for owner, splits in enumerate(wave):
+        if spans := [split.remote for split in splits if split.remote]:
+            yield owner, spans
+
+
+def _unpack(packed: torch.Tensor, vectors: list[torch.Tensor]) -> None:
+    if vectors:
+        torch._foreach_copy_(vectors, packed.split_with_sizes(list(map(len, vectors))))
 
 
 def _to_host(tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:

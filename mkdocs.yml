@@ -43,19 +43,21 @@ validation:
 nav:
   - Overview: index.md
   - Getting started: getting-started.md
-  - Guides:
+  - Train over slow links:
       - Running a DDP script: guides/ddp.md
       - Training with PyTorch: guides/pytorch.md
-      - Choosing a method: guides/choosing-a-method.md
-      - Multiple machines: guides/multi-node.md
       - Networks between sites: guides/site-networks.md
+      - Choosing a method: guides/choosing-a-method.md
+      - Troubleshooting: guides/troubleshooting.md
+  - Study methods:
+      - Comparing methods: guides/experiments.md
+      - Built-in tasks: guides/tasks.md
+      - Monitoring: guides/monitoring.md
+  - Run on a cluster:
+      - Multiple machines: guides/multi-node.md
       - Fault tolerance: guides/fault-tolerance.md
       - Checkpoints: guides/checkpoints.md
-      - Monitoring: guides/monitoring.md
-      - Built-in tasks: guides/tasks.md
-      - Comparing methods: guides/experiments.md
       - C and C++: guides/c-api.md
-      - Troubleshooting: guides/troubleshooting.md
   - Concepts:
       - Architecture: concepts/architecture.md
       - Averaging schedules: concepts/schedules.md

@@ -19,10 +19,14 @@ import torch
 
 import drop_in
 import job
+import tacit
 from drop_in import EXAMPLE, Machine, free_port
 from job import PROGRAM
+from sites import wait_until
+from tacit.torch._drop_in import _trial
 from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
 from tacit.torch._drop_in._record import _Recorder
+from training import recorded_warnings
 
 ROOT = EXAMPLE.parents[1]
 LAUNCH = [PROGRAM, "launch"]
@@ -153,9 +157,33 @@ def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
     assert record["gradient_bytes"] == 4040
 
 
+def test_a_trial_reports_runs_that_cannot_be_compared():
+    def compare(losses):
+        with recorded_warnings() as messages:
+            _trial._check_comparable(_trial._Run([3, 2, 1], [], 0), _trial._Run(losses, [], 0))
+        return "".join(messages)
+
+    assert not compare([3, 2.5, 2])
+    assert "fixed seed" in compare([1, 1, 1])
+    with pytest.raises(tacit.ConfigError, match="DDP took 3 steps, but tacit 2"):
+        compare([3, 2])
+
+
 @pytest.mark.full
-def test_the_trial_of_the_readme_reaches_the_loss_of_ddp(tmp_path):
-    command = re.search(r"^tacit (trial .*examples.*)", (ROOT / "README.md").read_text(), re.M)[1]
+def test_a_terminated_trial_stops_its_ranks(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import os, time; open(f'{os.getpid()}.pid', 'w'); time.sleep(600)"
+    )
+    with Machine(tmp_path, PROGRAM, "trial", "--mbit=1", "train.py") as trial:
+        wait_until(lambda: len(list(tmp_path.glob("*.pid"))) == 2, 300)
+        trial.process.terminate()
+        trial.finish(130)
+    assert not any(pathlib.Path("/proc", path.stem).exists() for path in tmp_path.glob("*.pid"))
+
+
+@pytest.mark.full
+def test_the_trial_of_the_quickstart_reaches_the_loss_of_ddp(tmp_path):
+    command = re.search(r"/tacit (trial .*)", (ROOT / "scripts/quickstart").read_text())[1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with Machine(tmp_path, PROGRAM, *command.split()) as trial:
         assert re.search(r"tacit, 2 Mbit/s +300 ", trial.finish())

@@ -15,6 +15,7 @@ import torch
 
 import job
 from master_weights import MasterSGD
+from tacit import ConfigError
 from tacit.torch._replica._masters import MasterWeights
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -510,15 +511,16 @@ class TestTraining:
             assert re.match(pattern, message, re.DOTALL)
 
 
-def test_a_script_may_copy_its_master_weights_after_the_step():
-    parameter = torch.ones(2, dtype=torch.bfloat16)
-    master = parameter.float()
-    optimizer = torch.optim.SGD([master], 0.5)
-    masters = MasterWeights(optimizer, {"weight": parameter}, None)
-    master.grad = torch.ones(2)
-    optimizer.step()
+def test_a_step_tells_master_weights_with_equal_values_apart():
+    parameters = {name: torch.zeros(2, dtype=torch.bfloat16) for name in "ab"}
+    copies = {name: torch.zeros(2) for name in "ba"}
+    masters = MasterWeights(torch.optim.SGD(copies.values(), 1), parameters, None)
+    copies["a"] += 1
+    with pytest.raises(ConfigError, match="copy it to the parameter within step"):
+        masters.refresh()
+    parameters["a"] += 1
     masters.refresh()
-    assert masters.tensors["weight"] is master
+    assert all(masters.tensors[name] is copies[name] for name in "ab")
 
 
 @pytest.mark.parametrize("replaces_masters", [False, True])

@@ -237,10 +237,6 @@ class MasterWeights:
             if candidates
             else {}
         )
-        known = {name: one for name, one in self.tensors.items() if name in missing}
-        are_wider = all(one.itemsize > missing[name].itemsize for name, one in known.items())
-        if are_wider and set(map(id, known.values())) == set(map(id, candidates)):
-            return known  # the script may copy them to the parameters only after the step
         matches = _match(missing, candidates, 0)
         if len(matches) < len(candidates) and any(
             p.element_size() < 4 for name, p in missing.items() if name not in matches
@@ -248,7 +244,8 @@ class MasterWeights:
             raise ConfigError(
                 f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
                 "differ from the parameters', which would undo every average. Create one master "
-                "weight per parameter after loading the model"
+                "weight per parameter after loading the model, and copy it to the parameter "
+                "within step(), or in a register_step_post_hook that precedes the site"
             )
         return matches
 

@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import job
 import tacit.torch
 from tacit._ffi._callbacks import Pass, PassKind, SparseTerm
-from tacit.torch._device._kernels import HostKernels
+from tacit.torch._device._kernels import HostKernels, TensorKernels
 from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Update
 from tacit.torch._replica._checksums import checksum
@@ -69,7 +69,7 @@ def test_a_site_neither_loses_its_change_nor_undoes_that_of_another(cluster, dty
     assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
 
 
-def run_random_rounds(tensors, ranks):
+def run_random_rounds(tensors, ranks, on_device=False):
     """Train with changing formats and slices.
 
     Each message returns as the next mean, sometimes in a pass of its own.
@@ -79,7 +79,7 @@ def run_random_rounds(tensors, ranks):
     noise = torch.Generator().manual_seed(0)
     model = FlatView(tensors, ranks)
     size = len(model.span)
-    state = _sharded.ShardedState(model, ranks, on_device=False, row_moments=None)
+    state = _sharded.ShardedState(model, ranks, on_device, row_moments=None)
     mean = {}
     buffers = []
     for _ in range(12):
@@ -106,6 +106,9 @@ def run_random_rounds(tensors, ranks):
         state.run(PassKind.SEND, Update.view_of(send), model)
         mean = {"mean": own, "mean_count": slices}
     trained = list(map(whole_checksum, tensors))
+    shared = torch.zeros(size)
+    state.read(model.span, shared)
+    state.write(model.span, shared.flip(0))
     state.load_shared(model)
     return [trained, list(map(whole_checksum, tensors)), state.checksum(model.span)]
 
@@ -117,22 +120,25 @@ def whole_checksum(tensor):
 def sharded(tensor, dim, mesh):
     if dim is None:
         return tensor
-    from torch.distributed.tensor import Shard, distribute_tensor
+    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-    return distribute_tensor(tensor, mesh, [Shard(dim)])
+    return distribute_tensor(tensor, mesh, [Replicate(), Shard(dim)])
 
 
-def hash_random_rounds(models):
+def hash_random_rounds(models, replicas=1):
     make_model()
     ranks = Ranks()
-    mesh = init_device_mesh("cpu", (ranks.size,))
+    mesh = init_device_mesh("cpu", (replicas, ranks.size // replicas))
     # A pass then takes several waves.
-    _sharded.PIECE = HostKernels.piece = 1 << 16
+    _sharded.PIECE = HostKernels.piece = TensorKernels.piece = 1 << 16
     return [
         run_random_rounds(
-            [sharded(torch.ones(shape, dtype=dtype), dim, mesh) for shape, dim in model], ranks
+            [sharded(torch.ones(shape, dtype=dtype), dim, mesh) for shape, dim in model],
+            ranks,
+            on_device,
         )
-        for model, dtype in itertools.product(models, (torch.float32, torch.bfloat16))
+        for model in models
+        for dtype, on_device in [(torch.float32, False), (torch.bfloat16, True)]
     ]
 
 
@@ -151,8 +157,11 @@ SHARDED = [
 )
 def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models):
     alone = job.run("site_state_test.hash_random_rounds", 1, models=models)
-    for ranks in (2, 3):
-        assert job.run("site_state_test.hash_random_rounds", ranks, models=models) == ranks * alone
+    for ranks, replicas in [(2, 1), (3, 1), (4, 2)]:
+        results = job.run(
+            "site_state_test.hash_random_rounds", ranks, models=models, replicas=replicas
+        )
+        assert results == ranks * alone
 
 
 def count_collectives_of_llama_7b(group_size):

@@ -45,11 +45,11 @@ class TensorKernels:
             _take_samples(piece, update.sampled, results[1:])
             for matrix, weights in weighted:
                 matrix.weight_rows(weights, piece, multiple)
-            for term in update.own:
-                if overlap(piece.span, term.span):
-                    self.encode(term.covering(piece.span), piece.residual)
+            own = update.own_at(piece.span)
+            for term in own:
+                self.encode(term.covering(piece.span), piece.residual)
             self.restore_model(piece, update)
-            self.add_all(update.own, piece.span, piece.model)
+            self.add_all(own, piece.span, piece.model)
             self.add_all(update.mean, piece.span, piece.shared)
             self.pull_model(piece, update.keep)
 
@@ -137,18 +137,12 @@ class HostKernels(TensorKernels):
     piece = 1 << 19  # stays in the cache
 
     def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:
-        own, mean = (
-            (_callbacks.SparseTerm * len(terms))(*map(Term.native, terms))
-            for terms in (update.own, update.mean)
-        )
         matrices = (_callbacks.Rows * len(update.matrices))(
             *(matrix.native() for matrix in update.matrices)
         )
         native = _callbacks.Pass(
-            own=own,
-            own_count=len(own),
-            mean=mean,
-            mean_count=len(mean),
+            mean=_native_terms(update.mean),
+            mean_count=len(update.mean),
             matrices=matrices,
             matrix_count=len(matrices),
             factor=update.factor,
@@ -163,6 +157,9 @@ class HostKernels(TensorKernels):
         native.owner = update  # of the memory that it points to
 
         def send(piece: Piece) -> None:
+            own = update.own_at(piece.span)
+            native.own = _native_terms(own)
+            native.own_count = len(own)
             addresses = (vector.data_ptr() for vector in piece[1:])
             vectors = _callbacks.Piece(piece.span.start, len(piece.span), *addresses)
             results[0].add_(library.tacit_send_piece(ctypes.byref(native), ctypes.byref(vectors)))
@@ -233,6 +230,10 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
         kernels.sender(update, vectors.new_zeros(1))(piece)
         earlier = own
     return vectors.cpu()
+
+
+def _native_terms(terms: list[Term]) -> ctypes.Array[_callbacks.SparseTerm]:
+    return (_callbacks.SparseTerm * len(terms))(*map(Term.native, terms))
 
 
 def _take_samples(piece: Piece, indices: range, samples: torch.Tensor) -> None:

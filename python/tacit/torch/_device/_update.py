@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 from typing import NamedTuple
 
@@ -87,6 +88,11 @@ class Update:
     keep: float
     matrices: list[Matrix]
     sampled: range  # of the model
+
+    def own_at(self, span: range) -> list[Term]:
+        """Return the term of `own` that contains a piece, if there is a message."""
+        index = bisect.bisect_right(self.own, span.start, key=lambda term: term.span.stop)
+        return self.own[index : index + 1]
 
     @staticmethod
     def view_of(source: Pass) -> Update:

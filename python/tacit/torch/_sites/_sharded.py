@@ -14,7 +14,7 @@ import torch
 
 from ..._errors import warn
 from ..._ffi._callbacks import PassKind
-from .._device import _staging
+from .._device import _staging, _streams
 from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import MAX_BLOCK_SIZE, Term
 from .._device._update import Piece, Update
@@ -153,6 +153,7 @@ class ShardedState:
             piece.model.add_(model.round(span, piece.start()))
 
         self._update_model(model, [], apply_piece)
+        _streams.synchronize(self._device)  # the plan needs the cost of a blocking round
 
     def _replay(self, update: Update) -> None:
         mean = self._distribute(update.mean)

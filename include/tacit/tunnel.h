@@ -33,9 +33,14 @@ int tacit_tunnel_accept(tacit_tunnel* tunnel, double timeout_s, char* address);
  * another secret or version, and TACIT_ERROR_TIMEOUT if a later attempt may succeed. */
 int tacit_tunnel_connect(tacit_tunnel* tunnel, const char* host, int port, double timeout_s);
 
-/* Takes over two stream sockets, and copies between them until either closes. A positive `bytes_per_s` limits
- * each direction. */
-int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, double bytes_per_s);
+/* Emulates a slow link between the machines of two sockets. All connections between them share it. */
+typedef struct tacit_rate_limit {
+  double bytes_per_s; /* in each direction, or 0 for no limit */
+  int one, other;     /* any numbers that identify the machines */
+} tacit_rate_limit;
+
+/* Takes over two stream sockets, and copies between them until either closes. `limit` may be NULL. */
+int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, const tacit_rate_limit* limit);
 
 /* Closes all connections at once, and frees the tunnel. */
 void tacit_tunnel_close(tacit_tunnel* tunnel);

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 9
+ABI = 10
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -199,7 +199,7 @@ def _load() -> ctypes.CDLL:
         "tunnel_listen": (text, integer),
         "tunnel_accept": (real, text),
         "tunnel_connect": (text, integer, real),
-        "tunnel_splice": (integer, integer, real),
+        "tunnel_splice": (integer, integer, pointer),
         "tunnel_close": (),
     }
     for name, arguments in arguments_after_handle.items():

@@ -10,6 +10,10 @@ _ADDRESS_SIZE = 64
 _ACCEPT_S = 3600
 
 
+class RateLimit(ctypes.Structure):
+    _fields_ = [("bytes_per_s", ctypes.c_double), ("one", ctypes.c_int), ("other", ctypes.c_int)]
+
+
 class Tunnel:
     """Opens encrypted connections as local sockets. Thread-safe, and open until the process exits.
 
@@ -38,9 +42,12 @@ class Tunnel:
         result = library.tacit_tunnel_connect(self._handle, host.encode(), port, timeout_s)
         return socket.socket(fileno=_check(result))
 
-    def splice(self, one: socket.socket, other: socket.socket, bytes_per_s: float = 0) -> None:
+    def splice(
+        self, one: socket.socket, other: socket.socket, limit: RateLimit | None = None
+    ) -> None:
         """Take over two sockets, and copy between them in the background."""
-        _check(library.tacit_tunnel_splice(self._handle, one.detach(), other.detach(), bytes_per_s))
+        pointer = None if limit is None else ctypes.byref(limit)
+        _check(library.tacit_tunnel_splice(self._handle, one.detach(), other.detach(), pointer))
 
 
 def _check(result: int) -> int:

@@ -566,8 +566,9 @@ int tacit_tunnel_connect(tacit_tunnel* tunnel, const char* host, int port, doubl
   return guarded(TACIT_ERROR_TIMEOUT, [&] { return tunnel->tls->connect(host, port, timeout_s); });
 }
 
-int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, double bytes_per_s) {
-  return guarded(TACIT_ERROR_OTHER, [&] { tunnel->tls->splice(one, other, bytes_per_s); });
+int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, const tacit_rate_limit* limit) {
+  const tacit_rate_limit given = limit != nullptr ? *limit : tacit_rate_limit{};
+  return guarded(TACIT_ERROR_OTHER, [&] { tunnel->tls->splice(one, other, given); });
 }
 
 void tacit_tunnel_close(tacit_tunnel* tunnel) {

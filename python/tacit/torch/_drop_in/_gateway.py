@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ..._errors import ConfigError, Error
-from ..._ffi._tunnel import Tunnel
+from ..._ffi._tunnel import RateLimit, Tunnel
 from .._device._group import serve_store
 from ._channel import Channel
 from ._settings import LOOPBACK, Node
@@ -80,14 +80,14 @@ class Gateway:
                 case [Request.STORE] if self._store is not None:
                     store = socket.create_connection((LOOPBACK, self._store.port))
                     return self._tunnel.splice(connection, store)
-                case [Request.MEET, str(name), float(bytes_per_s)]:
-                    return self._meet(connection, name, bytes_per_s)
+                case [Request.MEET, str(name), float(bytes_per_s), int(site), int(peer_site)]:
+                    return self._meet(connection, name, RateLimit(bytes_per_s, site, peer_site))
         connection.close()
 
-    def _meet(self, connection: socket.socket, name: str, bytes_per_s: float) -> None:
+    def _meet(self, connection: socket.socket, name: str, limit: RateLimit) -> None:
         with self._lock:
             if name in self._waiting:
-                self._tunnel.splice(self._waiting.pop(name), connection, bytes_per_s)
+                self._tunnel.splice(connection, self._waiting.pop(name), limit)
             else:
                 self._waiting[name] = connection
 

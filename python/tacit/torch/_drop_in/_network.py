@@ -93,8 +93,9 @@ class Network:
 
     def connect(self, peer: int, purpose: str) -> socket.socket:
         """Return a new connection to a rank that makes the same call, without waiting for that."""
+        peer_site = self.site_of(peer)
         bytes_per_s = 0.0
-        if self.site_of(peer) != self.site:
+        if peer_site != self.site:
             bytes_per_s = self.settings.mbit * 1e6 / 8 / (len(self.sites) - 1)
         self._connections[peer, purpose] += 1
         name = f"{sorted([self.rank, peer])} {purpose} {self._connections[peer, purpose]}"
@@ -102,7 +103,7 @@ class Network:
             connection = self._dial(self._meeting_point(self._node, self._node_of[peer]))
         except Error:
             self.raise_lost(peer)
-        return request(connection, Request.MEET, name, bytes_per_s).socket
+        return request(connection, Request.MEET, name, bytes_per_s, self.site, peer_site).socket
 
     def check(self, timeout_s: float = 0) -> None:
         """Raise PeerLostError if another rank has failed."""

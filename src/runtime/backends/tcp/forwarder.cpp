@@ -4,31 +4,39 @@
 
 namespace tacit::tcp {
 
-void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, double bytes_per_s) {
-  Link& link = add_link(std::move(one), std::move(other), bytes_per_s);
+void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, tacit_rate_limit limit) {
+  Link& link = add_link(std::move(one), std::move(other), limit);
   read(link.server);
   read(link.client);
 }
 
 void Forwarder::connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server) {
-  Link& link = add_link(std::move(client), std::move(server), 0);
+  Link& link = add_link(std::move(client), std::move(server), {});
   write(link.server, 1);
   read(link.client);
 }
 
 Forwarder::Link& Forwarder::add_link(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server,
-                                     double bytes_per_s) {
+                                     tacit_rate_limit limit) {
   client->begin_payload();
   server->begin_payload();
   Link& link = links_.emplace_back();
-  link.client = {std::move(client), &link.server, bytes_per_s};
-  link.server = {std::move(server), &link.client, bytes_per_s};
+  link.client = {std::move(client), &link.server, limit.bytes_per_s, &due_s_[{limit.one, limit.other}]};
+  link.server = {std::move(server), &link.client, limit.bytes_per_s, &due_s_[{limit.other, limit.one}]};
   open_ = links_.size();
   return link;
 }
 
 void Forwarder::read(End& end) {
-  end.stream->read_some(end.received, [this, &end](const std::error_code& error, std::size_t bytes) {
+  // On a slow link, connections take short turns, so that small messages pass large ones.
+  constexpr double turn_s = 0.005;
+  constexpr double packet_bytes = 1500;
+  std::size_t size = end.received.size();
+  if (end.bytes_per_s > 0)
+    size = static_cast<std::size_t>(
+        std::clamp(turn_s * end.bytes_per_s, packet_bytes, static_cast<double>(size)));
+  const auto buffer = std::span(end.received).first(size);
+  end.stream->read_some(buffer, [this, &end](const std::error_code& error, std::size_t bytes) {
     if (!error) return write_when_due(end, bytes);
     end.is_closed = true;
     loop_.post([this] {
@@ -41,8 +49,9 @@ void Forwarder::read(End& end) {
 void Forwarder::write_when_due(End& end, std::size_t bytes) {
   constexpr double timer_slack_s = 0.002;  // a late timer must not lower the rate
   if (end.bytes_per_s <= 0) return write(end, bytes);
-  end.due_s = std::max(end.due_s, loop_.now() - timer_slack_s) + static_cast<double>(bytes) / end.bytes_per_s;
-  end.delay = loop_.after(std::max(0.0, end.due_s - loop_.now()), [this, &end, bytes] { write(end, bytes); });
+  double& due_s = *end.due_s;
+  due_s = std::max(due_s, loop_.now() - timer_slack_s) + static_cast<double>(bytes) / end.bytes_per_s;
+  end.delay = loop_.after(std::max(0.0, due_s - loop_.now()), [this, &end, bytes] { write(end, bytes); });
 }
 
 // Passes on what an end has sent. An error is left to the other end's read, so that its last bytes arrive.

@@ -51,8 +51,8 @@ class TlsTunnel final : public Tunnel, private AcceptPolicy {
     throw Error(result.error, result.permanent ? ErrorKind::invalid_argument : ErrorKind::timeout);
   }
 
-  void splice(int one, int other, double bytes_per_s) override {
-    loop_.run([&] { forwarder_.splice(adopt(one), adopt(other), bytes_per_s); });
+  void splice(int one, int other, tacit_rate_limit limit) override {
+    loop_.run([&] { forwarder_.splice(adopt(one), adopt(other), limit); });
   }
 
  private:

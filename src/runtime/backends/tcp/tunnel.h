@@ -6,6 +6,7 @@
 #include <string>
 
 #include "backends/tcp/secret.h"
+#include "tacit/tunnel.h"
 
 namespace tacit::tcp {
 
@@ -21,7 +22,7 @@ class Tunnel {
   virtual int listen(const std::string& address, int port) = 0;
   virtual std::optional<Client> accept(double timeout_s) = 0;
   virtual int connect(const std::string& host, int port, double timeout_s) = 0;
-  virtual void splice(int one, int other, double bytes_per_s) = 0;
+  virtual void splice(int one, int other, tacit_rate_limit limit) = 0;
 };
 
 std::unique_ptr<Tunnel> make_tunnel(const Secret& secret);

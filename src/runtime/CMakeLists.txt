@@ -37,7 +37,7 @@ target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOUR
 if(NOT TACIT_SANITIZE)  # the executable provides the sanitizer's runtime
   target_link_options(tacit_c PRIVATE LINKER:--no-undefined)
 endif()
-set_target_properties(tacit_c PROPERTIES SOVERSION 9 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
+set_target_properties(tacit_c PROPERTIES SOVERSION 10 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
   LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/src)
 
 include(CMakePackageConfigHelpers)

@@ -419,6 +419,7 @@ def test_scenarios_of_sites_match_pytorch(check, examples):
 
 
 @pytest.mark.full
+@pytest.mark.timeout(3600)
 def test_1000_random_scenarios_match_pytorch(check, capsys):
     passed = set()
     while len(passed) < 1000:

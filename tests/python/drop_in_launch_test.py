@@ -1,5 +1,6 @@
 """Tests the launchers of unmodified DDP scripts."""
 
+import argparse
 import contextlib
 import json
 import os
@@ -23,7 +24,7 @@ import tacit
 from drop_in import EXAMPLE, Machine, free_port
 from job import PROGRAM
 from sites import wait_until
-from tacit.torch._drop_in import _trial
+from tacit.torch._drop_in import _rank, _trial
 from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
 from tacit.torch._drop_in._record import _Recorder
 from training import recorded_warnings
@@ -155,6 +156,18 @@ def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
     record = json.loads((tmp_path / "record").read_text())
     assert record["losses"] == 6 * [1]
     assert record["gradient_bytes"] == 4040
+
+
+@pytest.mark.parametrize("end", ["", "raise SystemExit"])
+def test_the_variables_of_a_script_outlive_it(end, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    script = tmp_path / "train.py"
+    script.write_text(
+        f"import sys, weakref\nmodel = set()\nsys.argv.append(weakref.ref(model))\n{end}"
+    )
+    _rank.run_script(argparse.Namespace(script=str(script), module=False, arguments=[]))
+    assert sys.argv[-1]() is not None
 
 
 def test_a_trial_reports_runs_that_cannot_be_compared():

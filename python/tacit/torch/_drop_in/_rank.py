@@ -25,6 +25,10 @@ from ._settings import (
 )
 from ._training import Training
 
+# Keeps the script's variables until the process exits, as Python does. Freeing DDP right after its
+# last step can deadlock: Gloo's destructor holds the GIL, and joins a thread that still needs it.
+_finished_scripts: list[object] = []
+
 
 def main() -> None:
     parser = argparse.ArgumentParser(
@@ -59,13 +63,15 @@ def run_script(arguments: argparse.Namespace) -> None:
     sys.argv = [arguments.script, *arguments.arguments]
     try:
         if arguments.module:
-            runpy.run_module(arguments.script, run_name="__main__", alter_sys=True)
+            variables = runpy.run_module(arguments.script, run_name="__main__", alter_sys=True)
         else:
             sys.path[0] = os.path.dirname(os.path.realpath(arguments.script))
-            runpy.run_path(os.path.abspath(arguments.script), run_name="__main__")
+            variables = runpy.run_path(os.path.abspath(arguments.script), run_name="__main__")
+        _finished_scripts.append(variables)
     except SystemExit as error:
         if error.code not in (None, 0):
             raise
+        _finished_scripts.append(error)  # its traceback refers to them
 
 
 def run_in_job(

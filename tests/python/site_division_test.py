@@ -16,6 +16,7 @@ import torch
 import job
 import tacit.torch
 from sites import free_port, wait_until
+from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._sites._batches import Portion
 
 
@@ -212,6 +213,8 @@ def train_with_counter(
     )
     model.load_state_dict(saved["model"])
     best, evaluated, sizes = saved["best"], [], []
+    # The parts then do not depend on the machine's load.
+    Stopwatch.stop = lambda *_: sample_s * sizes[-1]
     site = tacit.torch.Site(
         model, optimizer, batch_size=14, steps=400, state=saved.get("site"), **options
     )

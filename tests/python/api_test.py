@@ -1,6 +1,7 @@
 """The public API: method classes, arguments, exceptions, logging and `Session`."""
 
 import array
+import concurrent.futures
 import dataclasses
 import inspect
 import json
@@ -11,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 
 import numpy
 import pytest
@@ -21,7 +23,7 @@ import job
 import tacit.torch
 from tacit import _methods
 from tacit._ffi import _arrays, _callbacks, _native
-from tacit.torch._device import _binder
+from tacit.torch._device import _binder, _group
 from training import Run, make_model, make_optimizer, recorded_warnings
 
 # Each class with its recipe and another value for each of its fields.
@@ -357,3 +359,26 @@ def lose_a_peer_of_a_process_group():
 
 def test_a_lost_peer_of_a_process_group_raises_peer_lost_error():
     job.run("api_test.lose_a_peer_of_a_process_group", 2, flags=("--min-ranks", "1"))
+
+
+def lose_a_peer_during_a_send():
+    dist.init_process_group("gloo")
+    network = _group._Network()
+    data = torch.zeros(1 << 26, dtype=torch.uint8)  # more than the sockets can buffer
+    pids = [None, None]
+    dist.all_gather_object(pids, os.getpid())
+    if dist.get_rank() == 1:
+        pathlib.Path("1.json").write_text("[null]")
+        _receiving = network._group.recv([data], 0, 0)
+        os.kill(os.getpid(), signal.SIGSTOP)
+    time.sleep(0.5)
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        status = pool.submit(network.send, 1, data.data_ptr(), len(data))
+        time.sleep(0.5)
+        os.kill(pids[1], signal.SIGKILL)
+        network.abort()
+    assert status.result() == _group.Status.PEER_LOST
+
+
+def test_an_abort_ends_a_send_that_a_lost_peer_has_interrupted():
+    job.run("api_test.lose_a_peer_during_a_send", 2, flags=("--min-ranks", "1"))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import datetime
+import queue
 import socket
+import threading
 import weakref
 from typing import Any, cast
 
@@ -56,23 +58,57 @@ class _Network:
     def __init__(self) -> None:
         self._group: Any = dist.new_group(backend="gloo", timeout=IDLE_TIMEOUT)
         weakref.finalize(self, destroy, self._group).atexit = False
+        peers = set(range(self._group.size())) - {self._group.rank()}
+        self._sends = {peer: _Waiter() for peer in peers}
+        self._receives = {peer: _Waiter() for peer in peers}
 
     def send(self, peer: int, address: int, size: int) -> Status:
-        return _transfer(self._group.send, peer, host_bytes(address, size))
+        return self._sends[peer].transfer(self._group.send, peer, host_bytes(address, size))
 
     def receive(self, peer: int, address: int, size: int) -> Status:
-        return _transfer(self._group.recv, peer, host_bytes(address, size))
+        return self._receives[peer].transfer(self._group.recv, peer, host_bytes(address, size))
 
     def abort(self) -> None:
         close_gloo_connections(self._group)
+        for waiter in (*self._sends.values(), *self._receives.values()):
+            waiter.abandon()
 
 
-def _transfer(operation: Any, peer: int, data: torch.Tensor) -> Status:
-    try:
-        operation([data], peer, 0).wait()
-        return Status.OK
-    except RuntimeError:
-        return Status.PEER_LOST
+class _Waiter:
+    """Waits for one transfer at a time, on a thread that can be abandoned.
+
+    Gloo never ends a transfer that is under way when its connection fails.
+    """
+
+    def __init__(self) -> None:
+        self._works: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[Status] = queue.SimpleQueue()
+        queues = self._works, self._results
+        threading.Thread(target=_wait_for_each, args=queues, name="tacit", daemon=True).start()
+        weakref.finalize(self, self._works.put, None).atexit = False
+
+    def transfer(self, operation: Any, peer: int, data: torch.Tensor) -> Status:
+        try:
+            work = operation([data], peer, 0)
+        except RuntimeError:
+            return Status.PEER_LOST
+        self._works.put(work)
+        return self._results.get()
+
+    def abandon(self) -> None:
+        """End the current transfer, whose connection must be closed. Thread-safe."""
+        self._results.put(Status.PEER_LOST)
+
+
+def _wait_for_each(works: queue.SimpleQueue[Any], results: queue.SimpleQueue[Status]) -> None:
+    for work in iter(works.get, None):
+        try:
+            work.wait()
+            status = Status.OK
+        except RuntimeError:
+            status = Status.PEER_LOST
+        del work  # it would keep the group's sockets open
+        results.put(status)
 
 
 def serve_store(port: int = 0) -> Any:

@@ -276,7 +276,7 @@ class ShardedState:
         """Move the state of the elements whose blocks have a new owner, after a new format."""
         if new == self._ownership:
             return
-        moved = collections.defaultdict(list)
+        moved: dict[tuple[int, int], list[torch.Tensor]] = collections.defaultdict(list)
         for before, source in self._ownership.segments(self._span):
             for span, target in new.segments(before):
                 if source != target and self._ranks.rank in (source, target):

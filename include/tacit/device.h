@@ -102,11 +102,10 @@ typedef struct tacit_storage {
    * model, the residual and the drift wherever it likes, and the session holds only a log of rounds, and a
    * copy of the model while it joins. For the parameters, `read` and `write` access the shared model. */
   int (*run_pass)(void* user, tacit_pass* pass);
-  /* Optional, with `run_pass`. Stores the checksum of `size` elements of the shared model from `first` on:
-   * the sum of (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model, reinterpreted as a
-   * signed 32-bit integer. Without it, the session reads these elements to compare them with the other
-   * sites'. */
-  int (*checksum)(void* user, size_t first, size_t size, unsigned long long* result);
+  /* Optional, with `run_pass`. Cuts the `size` elements of the shared model from `first` on into chunks, of
+   * which the last may be shorter, and stores the tacit_checksum of each. Without it, the session reads these
+   * elements to compare them with the other sites'. */
+  int (*checksums)(void* user, size_t first, size_t size, size_t chunk_size, unsigned long long* results);
 } tacit_storage;
 
 /* Reliable, ordered communication between each pair of ranks. The library calls `send` and `receive` on two
@@ -148,6 +147,9 @@ double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece);
 void tacit_encode_sparse(const tacit_sparse_term* term, float* values);
 /* Adds a term to `sum`, which holds `size` elements of the model from `first` on. */
 void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum);
+/* Returns the checksum of `values`, which are `size` elements of the model from `first` on: the sum of
+ * (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model as a signed 32-bit integer. */
+unsigned long long tacit_checksum(size_t first, size_t size, const float* values);
 
 #ifdef __cplusplus
 }

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 10
+#define TACIT_ABI 11
 
 typedef struct tacit_session tacit_session;
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 import tacit.torch
-from tacit.torch._replica._checksums import model_checksum
+from tacit.torch._replica._checksums import _weighted_sum, model_checksum
 
 
 def train_with_fault(directory, steps_after_faults, is_faulty=False, **options):
@@ -87,3 +87,5 @@ def test_the_checksum_follows_its_definition(first):
     expected = sum((2 * index + 1) * word for index, word in zip(span, bits))
     values = torch.tensor(bits, dtype=torch.int32).view(torch.float32)
     assert int(model_checksum(span, values)) % 2**64 == expected % 2**64
+    on_accelerator = _weighted_sum(span, values.view(torch.int32))
+    assert int(on_accelerator) % 2**64 == expected % 2**64

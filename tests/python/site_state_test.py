@@ -110,7 +110,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
     state.read(model.span, shared)
     state.write(model.span, shared.flip(0))
     state.load_shared(model)
-    return [trained, list(map(whole_checksum, tensors)), state.checksum(model.span)]
+    return [trained, list(map(whole_checksum, tensors)), state.checksums(model.span, 5000).tolist()]
 
 
 def whole_checksum(tensor):

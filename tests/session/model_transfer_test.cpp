@@ -24,9 +24,18 @@ class LoggedModel final : public ModelStorage {
 
   void fetch(TensorList /*tensors*/, std::size_t first, Buffer to) override {
     std::copy_n(&values[first], to.size, to.data);
+    fetched += to.size;
   }
   void put(TensorList /*tensors*/, std::size_t first, Buffer from) override {
     std::copy_n(from.data, from.size, &values[first]);
+  }
+  std::optional<Checksums> shared_checksums(Chunk range, std::size_t chunk_size) override {
+    if (!computes_checksums) return std::nullopt;
+    Checksums sums;
+    const std::size_t end = range.offset + range.size;
+    for (std::size_t first = range.offset; first < end; first += chunk_size)
+      sums.push_back(model_checksum(first, {&values[first], std::min(chunk_size, end - first)}));
+    return sums;
   }
   void run_pass(tacit_pass& pass) override {
     for (const auto& term : std::span(pass.mean, pass.mean_count))
@@ -37,6 +46,8 @@ class LoggedModel final : public ModelStorage {
   std::vector<float> values;
   LookaheadState state;
   RoundLog& log = state.log;
+  std::size_t fetched = 0;  // elements
+  bool computes_checksums = false;
 };
 
 // Two sites run one round per second, and a third joins over a link that carries the model in 20 s.
@@ -236,6 +247,13 @@ TEST_F(ModelTransfer, ResumesFromASiteThatLacksTheFailedSourcesLastRound) {
   EXPECT_EQ(source, 1U);
   expect_caught_up(fresh);
   EXPECT_LT(downloaded, 1.35 * LoggedModel::bytes);
+}
+
+TEST_F(ModelTransfer, ReadsTheSourcesModelOnlyToSendIt) {
+  sites[source].computes_checksums = true;
+  join(fresh);
+  expect_caught_up(fresh);
+  EXPECT_EQ(sites[source].fetched, LoggedModel::size);
 }
 
 TEST_F(ModelTransfer, RepeatsOnlyACorruptChunk) {

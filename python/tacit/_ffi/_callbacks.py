@@ -144,7 +144,7 @@ class Storage(_Callbacks):
         ("write", _copy),
         ("synchronize", _callback()),
         ("run_pass", _callback(ctypes.POINTER(Pass))),
-        ("checksum", _callback(_size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
+        ("checksums", _callback(_size, _size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
     ]
 
 

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 10
+ABI = 11
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -145,13 +145,16 @@ def _load() -> ctypes.CDLL:
     integer = ctypes.c_int
     size = ctypes.c_size_t
     real = ctypes.c_double
-    library.tacit_version.restype = library.tacit_last_error.restype = text
-    library.tacit_close.restype = library.tacit_encode_sparse.restype = (
-        library.tacit_decode_sparse.restype
-    ) = None
+    library.tacit_version.restype = text
+    library.tacit_last_error.restype = text
+    library.tacit_close.restype = None
+    library.tacit_encode_sparse.restype = None
+    library.tacit_decode_sparse.restype = None
+    library.tacit_checksum.restype = ctypes.c_ulonglong
     library.tacit_send_piece.restype = real
     library.tacit_member_name.restype = text
     library.tacit_tunnel_close.restype = None
+    library.tacit_checksum.argtypes = size, size, pointer
     library.tacit_open.argtypes = text, pointer
     library.tacit_tunnel_open.argtypes = text, pointer
     arguments_after_handle: dict[str, tuple[type, ...]] = {

@@ -24,6 +24,7 @@
 #include "capi/socket_network.h"
 #include "kernels/send_pass.h"
 #include "kernels/sparse_blocks.h"
+#include "method/shared_state.h"
 #include "session/host.h"
 #include "session/json.h"
 #include "session/script_calls.h"
@@ -297,6 +298,10 @@ double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece) {
 
 void tacit_encode_sparse(const tacit_sparse_term* term, float* values) {
   tacit::kernels::encode_blocks(*term, term->first, {values, term->size});
+}
+
+unsigned long long tacit_checksum(size_t first, size_t size, const float* values) {
+  return tacit::model_checksum(first, {values, size});
 }
 
 void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum) {

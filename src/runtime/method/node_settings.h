@@ -42,6 +42,9 @@ struct UpdateNorm {
   std::function<double()> model_squared;  // of the model before the update; it costs a pass
 };
 
+// The checksums of consecutive chunks of a model.
+using Checksums = std::vector<std::uint64_t>;
+
 // Gives a node access to a model that a training script owns.
 class ModelStorage {
  public:
@@ -62,8 +65,10 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
-  // Returns the checksum of a range of the shared model, if the storage has tacit_storage.checksum.
-  virtual std::optional<std::uint64_t> shared_checksum(Chunk /*range*/) { return std::nullopt; }
+  // Implements SharedState::checksums, if the storage has tacit_storage.checksums.
+  virtual std::optional<Checksums> shared_checksums(Chunk /*range*/, std::size_t /*chunk_size*/) {
+    return std::nullopt;
+  }
   // Returns the state from which other sites catch up, if this site has one.
   [[nodiscard]] virtual SharedState* shared_state() { return nullptr; }
   // While this site sends its model to a joining one, returns the rate at which that can receive rounds. It

@@ -131,13 +131,16 @@ std::uint32_t Node::shared_checksum() {
     const bool is_own = kind == BufferKind::inner_state || (lookahead_ && &buffer == &context_.buffers.x);
     if (is_resynchronized(kind) && !is_own) add(buffer);
   });
-  SharedState* const shared = shared_state();
-  if (shared == nullptr && (context_.buffers.anchor.size > 0 || !is_in_storage())) return sum;
-  const std::size_t size = shared != nullptr ? shared->log.elements() : context_.layout.size();
+  if (SharedState* const shared = shared_state()) {
+    const std::uint64_t of_state = shared->checksum({0, shared->log.elements()});
+    return crc32c(std::as_bytes(std::span(&of_state, 1)), sum);
+  }
+  if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
+  const std::size_t size = context_.layout.size();
   const DetachedBuffer copy = allocate_detached(std::min(size, context_.parameters.max_chunk_size()));
   for (std::size_t first = 0; first < size; first += copy.buffer.size) {
     const Buffer piece = copy.buffer.slice(0, std::min(copy.buffer.size, size - first));
-    shared != nullptr ? shared->read(first, piece) : context_.storage->fetch(Role::parameters, first, piece);
+    context_.storage->fetch(Role::parameters, first, piece);
     add(piece);
   }
   return sum;

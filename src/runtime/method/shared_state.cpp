@@ -1,5 +1,7 @@
 #include "method/shared_state.h"
 
+#include <bit>
+
 #include "base/bytes.h"
 #include "method/round_schedule.h"
 
@@ -47,6 +49,37 @@ void deinterleave(Buffer from, std::span<const Buffer> vectors) {
 }
 
 }  // namespace
+
+std::uint64_t model_checksum(std::size_t first, std::span<const float> values) {
+  std::uint64_t sum = 0;
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const std::int64_t bits = std::bit_cast<std::int32_t>(values[i]);
+    sum += (2 * (first + i) + 1) * static_cast<std::uint64_t>(bits);
+  }
+  return sum;
+}
+
+Checksums SharedState::checksums(Chunk range, std::size_t chunk_size) {
+  constexpr std::size_t max_piece_size = 1 << 18;
+  Checksums sums((range.size + chunk_size - 1) / chunk_size);
+  std::vector<float> piece;
+  for (std::size_t done = 0; done < range.size; done += piece.size()) {
+    piece.resize(std::min({max_piece_size, range.size - done, chunk_size - done % chunk_size}));
+    read(range.offset + done, buffer_of(piece));
+    sums[done / chunk_size] += model_checksum(range.offset + done, piece);
+  }
+  return sums;
+}
+
+std::uint64_t SharedState::checksum(Chunk range) {
+  return range.size == 0 ? 0 : checksums(range, range.size).front();
+}
+
+// The storage computes them where the model is, so no rank copies it to the host.
+Checksums LookaheadState::checksums(Chunk range, std::size_t chunk_size) {
+  std::optional<Checksums> sums = storage_.shared_checksums(range, chunk_size);
+  return sums ? std::move(*sums) : SharedState::checksums(range, chunk_size);
+}
 
 void LookaheadState::install(Buffer values, ModelVersion version) {
   put_parameters(storage_, values);

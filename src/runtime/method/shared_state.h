@@ -6,6 +6,9 @@
 
 namespace tacit {
 
+// Returns the checksum of a model's elements from `first` on, as tacit_checksum defines it.
+std::uint64_t model_checksum(std::size_t first, std::span<const float> values);
+
 // The state that is bitwise identical on all sites of a job, as one vector. It outlives membership changes.
 class SharedState {
  public:
@@ -16,6 +19,9 @@ class SharedState {
   // they must be copied together.
   [[nodiscard]] virtual std::size_t values_per_parameter() const { return 1; }
   virtual void read(std::size_t first, Buffer to) = 0;
+  // Returns the checksum of each chunk of a range. The last chunk may be shorter.
+  [[nodiscard]] virtual Checksums checksums(Chunk range, std::size_t chunk_size);
+  [[nodiscard]] std::uint64_t checksum(Chunk range);
   // Replaces the state. If `values` is empty, the state already equals that version.
   virtual void install(Buffer values, ModelVersion version) = 0;
   // Removes a logged round from the front of `rounds`, and applies it to a copy of the state, or else to the
@@ -36,6 +42,7 @@ class LookaheadState final : public SharedState {
       : SharedState(elements, step), storage_(storage) {}
 
   void read(std::size_t first, Buffer to) override { storage_.fetch(Role::parameters, first, to); }
+  Checksums checksums(Chunk range, std::size_t chunk_size) override;
   void install(Buffer values, ModelVersion version) override;
   ModelVersion replay(ByteView& rounds, Buffer copy) override;
   Bytes shorten(const Bytes& round, std::size_t end) const override;

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cmath>
 #include <set>
 #include <utility>
@@ -29,15 +28,6 @@ bool are_all_equal(std::span<const double> checksums) {
 }
 
 }  // namespace
-
-std::uint64_t model_checksum(std::size_t first, Buffer values) {
-  std::uint64_t sum = 0;
-  for (std::size_t i = 0; i < values.size; ++i) {
-    const std::int64_t bits = std::bit_cast<std::int32_t>(values.data[i]);
-    sum += (2 * (first + i) + 1) * static_cast<std::uint64_t>(bits);
-  }
-  return sum;
-}
 
 DivergenceCheck::DivergenceCheck(const Context& context, RangeChecksum checksum)
     : context_(context), checksum_(std::move(checksum)) {

@@ -11,9 +11,6 @@
 
 namespace tacit {
 
-// Returns the checksum of the model's elements from `first` on, as tacit_storage.checksum defines it.
-std::uint64_t model_checksum(std::size_t first, Buffer values);
-
 // Compares checksums of the shared model: of one slice every few rounds, and of the whole model at the end.
 // A slice's checksums are read only when the next ones are due, so training does not wait for them. All
 // functions are collective. If the models differ, sites start a new generation, whose Resync repairs the

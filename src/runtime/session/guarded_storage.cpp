@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "session/divergence_check.h"
+#include "method/shared_state.h"
 
 namespace tacit {
 
@@ -61,17 +61,8 @@ void GuardedStorage::load_shared_model() {
 }
 
 std::uint64_t GuardedStorage::checksum_of(const Node& node, Chunk range) {
-  if (!runs_passes()) return model_checksum(range.offset, range.of(node.identical_anchor()));
-  if (const auto checksum = storage_.shared_checksum(range)) return *checksum;
-  constexpr std::size_t max_piece_size = 1 << 18;
-  std::vector<float> piece;
-  std::uint64_t sum = 0;
-  for (std::size_t done = 0; done < range.size; done += piece.size()) {
-    piece.resize(std::min(max_piece_size, range.size - done));
-    shared_->read(range.offset + done, buffer_of(piece));
-    sum += model_checksum(range.offset + done, buffer_of(piece));
-  }
-  return sum;
+  if (runs_passes()) return shared_->checksum(range);
+  return model_checksum(range.offset, range.of(node.identical_anchor()).span());
 }
 
 void GuardedStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {

@@ -59,6 +59,9 @@ class GuardedStorage final : public ModelStorage {
   bool is_direct() const override { return storage_.is_direct(); }
   bool runs_passes() const override;
   void run_pass(tacit_pass& pass) override;
+  std::optional<Checksums> shared_checksums(Chunk range, std::size_t chunk_size) override {
+    return storage_.shared_checksums(range, chunk_size);
+  }
   SharedState* shared_state() override { return shared_.get(); }
   std::optional<double> joining_bytes_per_s() const override {
     return context_.transfers.joining_bytes_per_s();

@@ -4,7 +4,6 @@
 #include <numeric>
 
 #include "base/bytes.h"
-#include "kernels/crc32c.h"
 
 namespace tacit {
 namespace {
@@ -18,7 +17,7 @@ enum class TransferKind : std::uint64_t {
   // From the source.
   round,      // from the log
   chunk,      // its index, and its values
-  checksums,  // the ModelVersion, and the CRC-32C of each chunk
+  checksums,  // the ModelVersion, and the checksum of each chunk
   refusal,
   too_slow,   // the bytes per second that the receiver needs
   caught_up,  // follows the rounds that were logged while the receiver verified the model
@@ -65,16 +64,13 @@ struct TransferChunks {
 };
 
 // Returns the checksum of each chunk of `model`, or of the site's shared model if that is empty.
-std::vector<std::uint32_t> chunk_checksums(const TransferSite& site, Buffer model) {
+Checksums chunk_checksums(const TransferSite& site, Buffer model) {
   const TransferChunks chunks(*site.state);
-  std::vector<float> staging(std::min(chunks.elements, (std::size_t{1} << 20) / chunks.size * chunks.size));
-  std::vector<std::uint32_t> checksums;
-  for (std::size_t first = 0; first < chunks.elements; first += staging.size()) {
-    const std::size_t size = std::min(staging.size(), chunks.elements - first);
-    const Buffer piece = model.size > 0 ? model.slice(first, size) : Buffer{staging.data(), size};
-    if (model.size == 0) site.state->read(first, piece);
-    for (std::size_t at = 0; at < size; at += chunks.size)
-      checksums.push_back(crc32c(std::as_bytes(piece.slice(at, std::min(chunks.size, size - at)).span())));
+  if (model.size == 0) return site.state->checksums({0, chunks.elements}, chunks.size);
+  Checksums checksums(chunks.count);
+  for (std::size_t index = 0; index < chunks.count; ++index) {
+    const Chunk chunk = chunks.at(index);
+    checksums[index] = model_checksum(chunk.offset, chunk.of(model).span());
   }
   return checksums;
 }
@@ -176,7 +172,7 @@ bool ModelUpload::send_next() {
     wanted_.pop_front();
     end_ = std::max(end_, first + size);
   } else if (stage_ == Stage::copying) {
-    const std::vector<std::uint32_t> checksums = chunk_checksums(site_, {});
+    const Checksums checksums = chunk_checksums(site_, {});
     send(transfer_message(TransferKind::checksums, std::as_bytes(std::span(checksums)),
                           site_.state->log.version()));
     stage_ = Stage::verifying;
@@ -368,8 +364,8 @@ void ModelDownload::compare(ByteView checksums) {
   version_ = take_value<ModelVersion>(checksums);
   wanted_.clear();
   Bytes differs;
-  for (const std::uint32_t own : chunk_checksums(site_, buffer_of(model_))) {
-    differs.push_back(static_cast<std::byte>(own != take_value<std::uint32_t>(checksums)));
+  for (const std::uint64_t own : chunk_checksums(site_, buffer_of(model_))) {
+    differs.push_back(static_cast<std::byte>(own != take_value<std::uint64_t>(checksums)));
   }
   // Rounds must cover the model up to its last equal chunk, so keeping only a few of those does not pay.
   const std::span rest(std::ranges::find(differs, std::byte{1}), differs.end());

@@ -1,7 +1,10 @@
 """Compares tensors without sending them."""
 
+import ctypes
+
 import torch
 
+from ..._ffi._native import library
 from ._flat import PIECE, part, pieces
 
 _HOST_PIECE = 1 << 15  # elements, so that the temporaries stay in the CPU's cache
@@ -17,13 +20,16 @@ def checksum(tensor: torch.Tensor) -> int:
 
 
 def model_checksum(span: range, values: torch.Tensor) -> torch.Tensor:
-    """Return `tacit_storage.checksum` of the elements `span` of a model, on their device."""
+    """Return `tacit_checksum` of the contiguous elements `span` of a model, on their device."""
+    if values.is_cpu:
+        unsigned = library.tacit_checksum(span.start, len(span), values.data_ptr())
+        return torch.tensor(ctypes.c_int64(unsigned).value, device="cpu")
     return _weighted_sum(span, values.view(torch.int32))
 
 
 def _weighted_sum(span: range, words: torch.Tensor) -> torch.Tensor:
     """The weights are odd, so that the products lose no bits."""
-    total = torch.zeros(1, dtype=torch.int64, device=words.device)
+    total = torch.zeros((), dtype=torch.int64, device=words.device)
     for piece in pieces(span, _HOST_PIECE if words.is_cpu else PIECE):
         weights = torch.arange(2 * piece.start + 1, 2 * piece.stop + 1, 2, device=words.device)
         total += weights.mul_(part(words, span, piece)).sum()

@@ -316,9 +316,9 @@ class SiteModel(Model):
         assert self._state is not None
         return self._state.run(kind, update, self._view(Role.PARAMETERS))
 
-    def _checksum(self, span: range) -> int:
+    def _checksums(self, span: range, chunk_size: int) -> torch.Tensor:
         assert self._state is not None
-        return self._state.checksum(span)
+        return self._state.checksums(span, chunk_size)
 
     def _reset(self) -> None:
         if self._state is None:
@@ -408,8 +408,11 @@ class _PassStorage(_Storage):
             source.squared_norm = float(sums[0])
             ctypes.memmove(source.samples, sums[1:].data_ptr(), sums[1:].nbytes)
 
-    def checksum(self, first: int, size: int, result: Pointer[ctypes.c_ulonglong]) -> None:
-        result[0] = self._model.call(SiteModel._checksum, range(first, first + size))
+    def checksums(
+        self, first: int, size: int, chunk_size: int, results: Pointer[ctypes.c_ulonglong]
+    ) -> None:
+        sums = self._model.call(SiteModel._checksums, range(first, first + size), chunk_size)
+        ctypes.memmove(results, sums.data_ptr(), sums.nbytes)
 
 
 def _declare(session: Session, role: Role, tensors: Tensors, is_rounded: bool = False) -> None:

@@ -119,12 +119,14 @@ class ShardedState:
             )
         self._write_shared(model)
 
-    def checksum(self, span: range) -> int:
-        """Return the checksum of a range of the shared model. Each rank reads only its own part."""
-        total = torch.zeros(1, dtype=torch.int64, device=self._device)
-        for owned in self._owned(span):
-            total += model_checksum(owned, self._part(self._shared, owned))
-        return int(self._ranks.sum(_to_host(total)))
+    def checksums(self, span: range, chunk_size: int) -> torch.Tensor:
+        """Implement `tacit_storage.checksums`. Each rank reads only its own part."""
+        chunks = list(pieces(span, chunk_size))
+        sums = torch.zeros(len(chunks), dtype=torch.int64, device=self._device)
+        for index, chunk in enumerate(chunks):
+            for owned in self._owned(chunk):
+                sums[index].add_(model_checksum(owned, self._part(self._shared, owned)))
+        return self._ranks.sum(_to_host(sums))
 
     def read(self, span: range, values: torch.Tensor | None) -> None:
         """Copy a range of the shared model to the host memory of rank 0."""

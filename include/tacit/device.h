@@ -85,6 +85,7 @@ typedef struct tacit_pass {
   /* The results, which are zero on entry. */
   float* samples;      /* the elements of the change at multiples of `sample_stride` */
   double squared_norm; /* of the change */
+  double queued_s;     /* the time for which the pass has waited for earlier work on a device */
 } tacit_pass;
 
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
@@ -96,7 +97,7 @@ typedef struct tacit_storage {
   int (*read)(void* user, const tacit_range* from, const tacit_buffer* to);
   int (*write)(void* user, const tacit_range* to, const tacit_buffer* from);
   /* Blocks until the work that is queued on the tensors' device has finished, so that it can be timed.
-   * Optional. */
+   * Optional. It does not precede `run_pass`. */
   int (*synchronize)(void* user);
   /* Optional, for TACIT_METHOD_LOOKAHEAD on a site or with a tacit_network. The caller then keeps the shared
    * model, the residual and the drift wherever it likes, and the session holds only a log of rounds, and a

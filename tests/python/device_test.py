@@ -3,6 +3,7 @@
 import concurrent.futures
 import functools
 import sys
+import time
 from unittest import mock
 
 import pytest
@@ -19,8 +20,10 @@ import strict_device
 import tacit.torch
 from tacit import selftest
 from tacit.torch._device import _staging, _streams
+from tacit.torch._device._kernels import TensorKernels
 from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._device._terms import Term
+from tacit.torch._replica._ranks import Ranks
 
 DDP = {"ranks": 2, "parallel": "ddp"}
 FSDP = {"ranks": 2, "parallel": "fsdp"}
@@ -270,6 +273,63 @@ def work_without_waiting(device):
 
 def test_uploads_and_the_stopwatch_do_not_wait_for_the_device(strict):
     run(work_without_waiting, strict)
+
+
+def time_behind_backlog(device):
+    watch = Stopwatch(devices.select(device))
+    time.sleep(0.2)
+    watch._began.record()  # the device gets there only now
+    assert watch.await_device() >= 0.2
+
+
+def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
+    run(time_behind_backlog, strict)
+
+
+def trace_steps(directory, device, **options):
+    """Return the waits for the device, the encoded pieces and the pickles in some steps."""
+
+    def trace(owner, name, letter, condition=lambda *_: True):
+        def traced(*arguments):
+            steps[-1] += letter * condition(*arguments)
+            return original(*arguments)
+
+        original = getattr(owner, name)
+        setattr(owner, name, traced)
+
+    device = devices.select(device)
+    dist.init_process_group(devices.backend(device))
+    torch.manual_seed(0)
+    model = torch.nn.Embedding(1000, 100, device=device)
+    model.weight.grad = torch.ones_like(model.weight)
+    optimizer = torch.optim.Adam(model.parameters())
+    steps = [""]
+    trace(strict_device._Stream, "run_until", "w")
+    trace(TensorKernels, "encode", "e")
+    trace(Ranks, "broadcast_bytes", "p", lambda _, data: bool(data))
+    method = tacit.Recipe("auto", schedule=options.pop("schedule"))
+    with tacit.torch.Site(model, optimizer, method, batch_size=1, min_sites=2, **options):
+        for _ in range(60):
+            steps.append("")
+            optimizer.step()
+        return steps[20:]
+
+
+def trace_first_site(cluster, device, schedule):
+    options = {"program": "device_test.trace_steps", "device": device, "schedule": schedule}
+    return cluster.results([cluster.add(name, 2, **options) for name in "ab"], 120)[0]
+
+
+def test_a_round_waits_for_the_device_only_after_it_has_encoded(cluster, strict):
+    rounds = [step for step in trace_first_site(cluster, strict, "auto(max_period=4)") if "e" in step]
+    assert rounds
+    assert not any("w" in step[: step.rindex("e")] for step in rounds), rounds
+
+
+@pytest.mark.full
+def test_steps_between_rounds_neither_wait_nor_send_pickles(cluster, strict):
+    steps = trace_first_site(cluster, strict, "every(20)")
+    assert steps.count("") >= 30, steps
 
 
 def misuse(device):

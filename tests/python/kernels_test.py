@@ -283,5 +283,4 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
     print(device.counts, launch.call_count)
     assert size > 124e6 and launch.call_count > 0
     assert 0 < device.counts["launches"] <= 500 - launch.call_count
-    # The moments, and the message with the results.
-    assert device.counts["downloads"] == 2
+    assert device.counts["downloads"] == 1

@@ -90,6 +90,7 @@ class Pass(ctypes.Structure):
         ("sample_count", _size),
         ("samples", _pointer),
         ("squared_norm", ctypes.c_double),
+        ("queued_s", ctypes.c_double),
     ]
 
 

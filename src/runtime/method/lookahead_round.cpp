@@ -56,7 +56,8 @@ void LookaheadRound::send(Buffer /*snapshot*/) {
   const UpdateScale::Update update = take_update(planned_weights());
   // The last node to send may have received the previous round before its own messages had arrived.
   scalars_.cost.confirmed_s = std::max(scalars_.cost.confirmed_s, all_reduce_.confirmed_s());
-  has_begun_ = has_mean_ = false;
+  has_begun_ = false;
+  has_mean_ = false;
   const CoalescingScope coalescing(node_.engine);  // the update's norm travels with its message
   if (!accepts(update)) all_reduce_.clear_message();
   is_sent_ = true;
@@ -186,8 +187,9 @@ tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Term
   return pass;
 }
 
-tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) const {
+tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
   node_.storage->run_pass(pass);
+  queued_s_ += pass.queued_s;
   return pass;
 }
 

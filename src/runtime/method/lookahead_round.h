@@ -53,14 +53,16 @@ class LookaheadRound final : public Average {
   [[nodiscard]] double anchor_squared_norm();
   [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind, SparseAllReduce::Terms own = {},
                                      SparseAllReduce::Terms mean = {}) const;
-  tacit_pass run_in_storage(tacit_pass pass) const;
+  tacit_pass run_in_storage(tacit_pass pass);
   [[nodiscard]] unsigned short* drift_of(Chunk chunk) const;
   void load_start(Chunk chunk, Buffer start) const;
   void keep_only_change(const Parameters::Visit& visit) const;
   [[nodiscard]] double run_on_parameters(const tacit_pass& pass);
   void apply_mean();
   // Returns the time that this node has spent on anything but waiting.
-  [[nodiscard]] double busy_s() const { return node_.engine.now() - node_.engine.traffic().waited_s; }
+  [[nodiscard]] double busy_s() const {
+    return node_.engine.now() - node_.engine.traffic().waited_s - queued_s_;
+  }
 
   NodeContext& node_;
   AverageScalars& scalars_;
@@ -70,6 +72,7 @@ class LookaheadRound final : public Average {
   bool is_local_ = false;   // the open round is that of a site on its own
   bool withholds_ = false;  // such rounds have left some of their updates in the residual
   double committed_s_ = 0;  // when the last of them began
+  double queued_s_ = 0;     // the sum over all passes
   bool is_delayed_ = false;
   bool is_sent_ = false;    // a message has left the residual, and has not reached the anchor
   bool has_mean_ = false;   // apply() has left the update to send()

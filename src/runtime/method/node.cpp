@@ -192,8 +192,9 @@ void Node::end_update() {
   must_store_model_ = storage == nullptr || context_.config.push_sum || touches_model();
   if (!must_store_model_) return;
   context_.update_rejected = false;
-  // Otherwise the time of the script's update would count as compression time.
-  if (storage != nullptr && context_.method.schedule->adapts_to_link) storage->synchronize();
+  // Otherwise the time of the script's update would count as compression time. A pass reports that itself.
+  if (storage != nullptr && context_.method.schedule->adapts_to_link && !context_.config.is_external)
+    storage->synchronize();
   if (storage == nullptr) {
     require_finite(context_.parameters.all());
   } else if (!is_in_storage()) {

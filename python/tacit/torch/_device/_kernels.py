@@ -37,7 +37,7 @@ class TensorKernels:
 
         It adds the squared norm of the change to `results[0]`, and stores the samples after that.
         """
-        weighted = [(matrix, matrix.weights(results.device)) for matrix in update.matrices]
+        weighted = [(matrix, matrix.weights()) for matrix in update.matrices]
         multiple = update.factor * (1 + update.lead)
 
         def send(piece: Piece) -> None:

@@ -1,4 +1,4 @@
-"""Times work on a device without waiting for it."""
+"""Times work on a device."""
 
 import collections
 import time
@@ -35,7 +35,7 @@ class Stopwatch:
         self._began = self._record()
 
     def stop(self, correction_s: float = 0) -> float:
-        """Return the seconds of the last interval that the device has completed.
+        """Return the seconds of the last interval that the device has completed. Does not wait.
 
         If there is none, return those of this interval on the host. `correction_s` is added to this
         interval, whenever it is returned.
@@ -47,6 +47,14 @@ class Stopwatch:
             elapsed_s = interval.began.elapsed_time(interval.ended) / 1e3
             self._latest_s = _corrected(elapsed_s, interval.correction_s)
         return self._latest_s or _corrected(time.monotonic() - self._began_s, correction_s)
+
+    def await_device(self) -> float:
+        """Wait for the device. Return how long it has been busy with work from before `start`."""
+        if (ended := self._record()) is None:
+            return 0
+        ended.synchronize()
+        own_s: float = self._began.elapsed_time(ended) / 1e3
+        return max(0, time.monotonic() - self._began_s - own_s)
 
     def _record(self) -> Any:
         if not _streams.has_streams(self._device):

@@ -21,8 +21,8 @@ class Matrix:
     index: int
     span: range  # of the model
     share: float
-    others: torch.Tensor
-    own: torch.Tensor
+    others: torch.Tensor  # in host memory
+    own: torch.Tensor  # within a pass, on its device
 
     @staticmethod
     def view_of(rows: Rows) -> Matrix:
@@ -49,12 +49,12 @@ class Matrix:
             self.own.data_ptr(),
         )
 
-    def weights(self, device: torch.device) -> torch.Tensor:
+    def weights(self) -> torch.Tensor:
         """Return the weight of each row."""
-        weights = (self.own / self.others.lerp(self.own, self.share)).sqrt_()
-        result = torch.empty_like(weights, device=device)
-        _staging.copy(result, weights.where(weights > 0, 1))
-        return result
+        others = torch.empty_like(self.own)
+        _staging.copy(others, self.others)
+        weights = (self.own / others.lerp_(self.own, self.share)).sqrt_()
+        return weights.where(weights > 0, 1)
 
     def weight_rows(self, weights: torch.Tensor, piece: Piece, multiple: float) -> None:
         """Weight the change in `piece.model`, and the multiple of it that the residual contains.

@@ -56,12 +56,20 @@ class Ranks:
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value."""
-        values = [value]
+        if self.rank > 0:
+            return pickle.loads(self.broadcast_bytes(b""))
         if self.size > 1:
-            dist.broadcast_object_list(
-                values, self.members[0], self.group, device=torch.device("cpu")
-            )
-        return value if self.rank == 0 else values[0]
+            self.broadcast_bytes(pickle.dumps(value))
+        return value
+
+    def broadcast_bytes(self, data: bytes) -> bytes:
+        """Return rank 0's bytes. If there are none, it sends only that length."""
+        size = torch.tensor([len(data)], device="cpu")
+        dist.broadcast(size, self.members[0], self.group)
+        buffer = bytearray(data if self.rank == 0 else int(size))
+        if buffer:
+            dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), self.members[0], self.group)
+        return bytes(buffer)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""
@@ -75,9 +83,9 @@ class Ranks:
         return self.gather(value).count(value) == self.size
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Replace a tensor in host memory with its sum over the ranks, and return it."""
+        """Replace a tensor with its sum over the ranks, and return it."""
         if self.size > 1:
-            dist.all_reduce(values, group=self.group)
+            dist.all_reduce(values, group=self.group if values.is_cpu else self.device_group)
         return values
 
     def barrier(self, timeout_s: float = 0) -> None:
@@ -105,11 +113,16 @@ class _Return(NamedTuple):
 
 
 class Leader:
-    """Lets rank 0 run a function that decides which collectives all ranks execute."""
+    """Lets rank 0 run a function that decides which collectives all ranks execute.
+
+    A message that equals the previous one is sent as an empty one. That is the usual case in a
+    step without a round.
+    """
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._sent_s = 0.0
+        self._last_message = b""
         self._is_in_step = True  # otherwise a call has failed, maybe within a collective
 
     def run(self, target: object, function: Callable[[], _Result]) -> _Result:
@@ -146,12 +159,17 @@ class Leader:
             self._send(None)
 
     def _send(self, message: _Call | _Return | None) -> None:
-        self._ranks.broadcast(message)
+        if self._ranks.size == 1:
+            return
+        data = pickle.dumps(message)
+        self._ranks.broadcast_bytes(b"" if data == self._last_message else data)
+        self._last_message = data
         self._sent_s = time.monotonic()
 
     def _follow(self, target: object) -> Any:
         while True:
-            message = self._ranks.broadcast(None)
+            self._last_message = self._ranks.broadcast_bytes(b"") or self._last_message
+            message = pickle.loads(self._last_message)
             if isinstance(message, _Call):
                 message.method(target, *message.arguments)
             elif isinstance(message, _Return):

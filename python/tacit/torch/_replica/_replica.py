@@ -279,10 +279,7 @@ class Replica:
         }
 
     def row_moments(self, names: Iterable[str]) -> torch.Tensor:
-        """Return this rank's part of the second moments of some parameters' rows, or zeros.
-
-        Waits for the device once.
-        """
+        """Return this rank's part of the second moments of some parameters' rows, or zeros."""
         weights, sums = self.weights(), []
         for name in names:
             parameter = self.parameters[name]
@@ -304,7 +301,7 @@ class Replica:
                 sums.append(
                     torch.zeros(len(parameter), dtype=torch.float32, device=parameter.device)
                 )
-        return torch.cat([rows.to(sums[0].device) for rows in sums]).cpu()
+        return torch.cat([rows.to(sums[0].device) for rows in sums])
 
     def repair_statistics(self) -> None:
         """Restore this rank's last finite running statistics.

@@ -2,6 +2,8 @@
 
 import math
 
+import torch
+
 from ..._errors import Error, warn
 from ..._session import Session
 from .._replica import _shards
@@ -42,7 +44,8 @@ class GradientCheck:
         """Remove the averaged gradients of the parameters that no site has used."""
         unused = find_unused([_shards.local(one) for one in self._replica.gradients().values()])
         if self._replica.is_sharded:
-            unused = list(map(all, zip(*self._ranks.gather(unused))))
+            votes = self._ranks.sum(torch.tensor(unused, dtype=torch.int32, device="cpu"))
+            unused = (votes == self._ranks.size).tolist()
         self._replica.drop_unused_gradients(unused)
 
     def _check_norm(self, session: Session) -> bool:

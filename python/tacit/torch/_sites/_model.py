@@ -19,6 +19,7 @@ from ..._ffi._native import MethodFlag, Role, library
 from ..._session import Session
 from .._device import _staging, _streams
 from .._device._binder import Binder
+from .._device._stopwatch import Stopwatch
 from .._device._update import Update
 from .._replica import _shards
 from .._replica._checksums import checksum
@@ -139,7 +140,7 @@ class BoundModel(Model):
         self._final = Snapshot([], None)
 
     def _read_moments(self, index: int, address: int) -> None:
-        moments = self._replica.row_moments([list(self._replica.parameters)[index]])
+        moments = self._replica.row_moments([list(self._replica.parameters)[index]]).cpu()
         ctypes.memmove(address, moments.data_ptr(), moments.nbytes)
 
 
@@ -402,8 +403,10 @@ class _PassStorage(_Storage):
 
     def run_pass(self, pointer: Pointer[Pass]) -> None:
         source = pointer[0]
+        stopwatch = Stopwatch(self._model.device)
         sums = self._model.call(SiteModel._run_pass, PassKind(source.kind), Update.view_of(source))
         self._model.step = source.model_step
+        source.queued_s = stopwatch.await_device()
         if sums is not None:
             source.squared_norm = float(sums[0])
             ctypes.memmove(source.samples, sums[1:].data_ptr(), sums[1:].nbytes)

@@ -14,10 +14,10 @@ import torch
 
 from ..._errors import warn
 from ..._ffi._callbacks import PassKind
-from .._device import _staging, _streams
+from .._device import _staging
 from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import MAX_BLOCK_SIZE, Term
-from .._device._update import Piece, Update
+from .._device._update import Matrix, Piece, Update
 from .._replica._checksums import model_checksum
 from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
 from .._replica._ranks import Ranks
@@ -155,7 +155,6 @@ class ShardedState:
             piece.model.add_(model.round(span, piece.start()))
 
         self._update_model(model, [], apply_piece)
-        _streams.synchronize(self._device)  # the plan needs the cost of a blocking round
 
     def _replay(self, update: Update) -> None:
         mean = self._distribute(update.mean)
@@ -177,18 +176,24 @@ class ShardedState:
         if update.own:
             self._change_ownership(self._unaligned.aligned(update.own))
         mean = self._distribute(update.mean)
-        if update.matrices:
-            self._measure_rows(update)
         blocks = self._blocks_by_owner(update.own)
-        # One buffer has the results and the message, so that the host waits for the device once.
-        sizes = [4 * (1 + len(update.sampled))]
-        sizes += [len(term.data) for term in blocks[self._ranks.rank]]
+        # One buffer has all outputs, so that the host waits for the device only after the pass.
+        block_sizes = [len(term.data) for term in blocks[self._ranks.rank]]
+        sizes = [
+            4 * (1 + len(update.sampled)),
+            sum(matrix.own.nbytes for matrix in update.matrices),
+            sum(block_sizes),
+        ]
         output = torch.empty(sum(sizes), dtype=torch.uint8, device=self._device)
-        results, *buffers = output.split_with_sizes(sizes)
-        own = list(map(Term.stored_in, blocks[self._ranks.rank], buffers))
-        send = self._kernels.sender(
-            dataclasses.replace(update, own=own, mean=mean), results.view(torch.float32).zero_()
+        results, moments, message = output.split_with_sizes(sizes)
+        buffers = message.split_with_sizes(block_sizes)
+        on_device = dataclasses.replace(
+            update,
+            own=list(map(Term.stored_in, blocks[self._ranks.rank], buffers)),
+            mean=mean,
+            matrices=self._measure_rows(update.matrices, moments.view(torch.float32)),
         )
+        send = self._kernels.sender(on_device, results.view(torch.float32).zero_())
 
         def send_piece(piece: Piece) -> None:
             if self._written.rounds(piece.span):  # the rounding error is not a change
@@ -196,16 +201,21 @@ class ShardedState:
             send(piece)
 
         self._update_model(model, update.own, send_piece)
-        output = _to_host(output)
-        self._collect(output[len(results) :], blocks)
-        return output[: len(results)].view(torch.float32)
+        results, moments, message = _to_host(output).split_with_sizes(sizes)
+        _unpack(moments.view(torch.float32), [matrix.own for matrix in update.matrices])
+        self._collect(message, blocks)
+        return results.view(torch.float32)
 
-    def _measure_rows(self, update: Update) -> None:
-        moments = self._ranks.sum(self._row_moments(matrix.index for matrix in update.matrices))
-        for matrix, own in zip(
-            update.matrices, moments.split([len(matrix.own) for matrix in update.matrices])
-        ):
-            torch.div(own, own.mean(), out=matrix.own)
+    def _measure_rows(self, matrices: list[Matrix], moments: torch.Tensor) -> list[Matrix]:
+        """Store the rows' relative second moments, and return matrices that refer to them."""
+        if not matrices:
+            return []
+        self._ranks.sum(moments.copy_(self._row_moments(matrix.index for matrix in matrices)))
+        parts = moments.split_with_sizes([len(matrix.own) for matrix in matrices])
+        return [
+            dataclasses.replace(matrix, own=own.div_(own.mean()))
+            for matrix, own in zip(matrices, parts)
+        ]
 
     # Access to the trained model.
 

@@ -100,7 +100,7 @@ TEST(Hosts, PropagateExitCode) {
 }
 
 TEST(Hosts, LimitBandwidthAndCountBytes) {
-  const std::string stream = test::source_path("/bench/net/stream.py");
+  const std::string stream = test::source_path("/tests/hosts/stream.py");
   Hosts hosts({"-n", "2", "--rate", "80mbit", "--", "sh", "-c",
                "on-host 1 " + stream + " receive 10.77.0.1 & on-host 2 " + stream +
                    " send 10.77.0.1 1048576; link bytes 2; link 2 rate none"});
@@ -114,7 +114,7 @@ TEST(Hosts, LimitBandwidthAndCountBytes) {
 }
 
 TEST(Hosts, DelayFrames) {
-  const std::string stream = test::source_path("/bench/net/stream.py");
+  const std::string stream = test::source_path("/tests/hosts/stream.py");
   Hosts hosts(
       {"-n", "2", "--rtt-ms", "100", "--", "sh", "-c",
        "on-host 1 " + stream + " receive 10.77.0.1 & on-host 2 " + stream + " send 10.77.0.1 262144"});

@@ -131,9 +131,9 @@ class Packages(Tree):
                 (self.root / "bin/apt-get.log").unlink()
 
     def test_skips_optional_packages_that_the_release_lacks(self):
-        arguments, output = self.installed("python3-numpy", "--peers")
-        self.assertNotIn("python3-torch", arguments)
-        self.assertIn("python3-torch is not available", output)
+        arguments, output = self.installed("python3-numpy", "--dev")
+        self.assertNotIn("libtorch-dev", arguments)
+        self.assertIn("libtorch-dev is not available", output)
 
 
 if __name__ == "__main__":

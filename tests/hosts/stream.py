@@ -8,7 +8,8 @@ import socket
 import sys
 import time
 
-PORT, CHUNK = 29600, 1 << 18  # the port must differ from those of the jobs in start-jobs
+PORT = 29600
+CHUNK = 1 << 18
 
 
 def receive(address):

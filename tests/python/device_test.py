@@ -23,7 +23,8 @@ from tacit.torch._device import _staging, _streams
 from tacit.torch._device._kernels import TensorKernels
 from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._device._terms import Term
-from tacit.torch._replica._ranks import Ranks
+from tacit.torch._replica._ranks import Leader
+from tacit.torch._sites._sharded import ShardedState
 
 DDP = {"ranks": 2, "parallel": "ddp"}
 FSDP = {"ranks": 2, "parallel": "fsdp"}
@@ -276,14 +277,44 @@ def test_uploads_and_the_stopwatch_do_not_wait_for_the_device(strict):
 
 
 def time_behind_backlog(device):
-    watch = Stopwatch(devices.select(device))
-    time.sleep(0.2)
-    watch._began.record()  # the device gets there only now
-    assert watch.await_device() >= 0.2
+    device = devices.select(device)
+    with mock.patch("time.monotonic", return_value=10) as clock:
+        watch = Stopwatch(device)
+        clock.return_value = 13
+        watch._began.record()  # the device gets there only now
+        clock.return_value = 14
+        assert watch.await_device() == 3
 
 
 def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
     run(time_behind_backlog, strict)
+
+
+def period_behind_backlog(directory, is_reported, **options):
+    """Return the period of `auto` if each pass waits for as long as ten steps take."""
+
+    def await_device(_):
+        begin_s = time.monotonic()
+        time.sleep(0.5)
+        return time.monotonic() - begin_s if is_reported else 0
+
+    Stopwatch.await_device = await_device
+    Stopwatch.stop = lambda *_: 0.05
+    model = torch.nn.Linear(100, 100)
+    optimizer = torch.optim.Adam(model.parameters())
+    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options) as site:
+        for _ in range(60):
+            model.weight.grad = torch.randn(100, 100)
+            optimizer.step()
+        return site.stats()["period"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_earlier_work_on_the_device_does_not_lengthen_the_period(cluster, is_reported):
+    options = {"program": "device_test.period_behind_backlog", "is_reported": is_reported}
+    period, _ = cluster.results([cluster.add(name, **options) for name in "ab"])
+    assert (period < 10) == is_reported, period
 
 
 def trace_steps(directory, device, **options):
@@ -306,12 +337,14 @@ def trace_steps(directory, device, **options):
     steps = [""]
     trace(strict_device._Stream, "run_until", "w")
     trace(TensorKernels, "encode", "e")
-    trace(Ranks, "broadcast_bytes", "p", lambda _, data: bool(data))
+    trace(ShardedState, "read", "r")
+    trace(Leader, "_broadcast", "p", lambda _, data: bool(data))
     method = tacit.Recipe("auto", schedule=options.pop("schedule"))
     with tacit.torch.Site(model, optimizer, method, batch_size=1, min_sites=2, **options):
         for _ in range(60):
             steps.append("")
             optimizer.step()
+        assert "r" not in steps[0], "sites with equal models have copied them to compare them"
         return steps[20:]
 
 
@@ -321,7 +354,9 @@ def trace_first_site(cluster, device, schedule):
 
 
 def test_a_round_waits_for_the_device_only_after_it_has_encoded(cluster, strict):
-    rounds = [step for step in trace_first_site(cluster, strict, "auto(max_period=4)") if "e" in step]
+    rounds = [
+        step for step in trace_first_site(cluster, strict, "auto(max_period=4)") if "e" in step
+    ]
     assert rounds
     assert not any("w" in step[: step.rindex("e")] for step in rounds), rounds
 

@@ -1,7 +1,5 @@
 #include "session/guarded_storage.h"
 
-#include <algorithm>
-
 #include "method/shared_state.h"
 
 namespace tacit {

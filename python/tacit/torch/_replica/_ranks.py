@@ -21,7 +21,7 @@ _KEEP_ALIVE_S = 5
 class Ranks:
     """Ranks of the default process group, or a single process.
 
-    Methods are collective, and never wait for a GPU.
+    Methods are collective. Only a sum of device tensors involves the device.
 
     Args:
         partition: Divides the default group, whose ranks must all call the constructor. Default:
@@ -56,20 +56,12 @@ class Ranks:
 
     def broadcast(self, value: Any) -> Any:
         """Return rank 0's value."""
-        if self.rank > 0:
-            return pickle.loads(self.broadcast_bytes(b""))
+        values = [value]
         if self.size > 1:
-            self.broadcast_bytes(pickle.dumps(value))
-        return value
-
-    def broadcast_bytes(self, data: bytes) -> bytes:
-        """Return rank 0's bytes. If there are none, it sends only that length."""
-        size = torch.tensor([len(data)], device="cpu")
-        dist.broadcast(size, self.members[0], self.group)
-        buffer = bytearray(data if self.rank == 0 else int(size))
-        if buffer:
-            dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), self.members[0], self.group)
-        return bytes(buffer)
+            dist.broadcast_object_list(
+                values, self.members[0], self.group, device=torch.device("cpu")
+            )
+        return value if self.rank == 0 else values[0]
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""
@@ -115,12 +107,16 @@ class _Return(NamedTuple):
 class Leader:
     """Lets rank 0 run a function that decides which collectives all ranks execute.
 
-    A message that equals the previous one is sent as an empty one. That is the usual case in a
+    A message that equals the previous one is sent as a header alone. That is the usual case in a
     step without a round.
+
+    Attributes:
+        counter: A number that travels from rank 0 in each header.
     """
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
+        self.counter = 0
         self._sent_s = 0.0
         self._last_message = b""
         self._is_in_step = True  # otherwise a call has failed, maybe within a collective
@@ -162,13 +158,26 @@ class Leader:
         if self._ranks.size == 1:
             return
         data = pickle.dumps(message)
-        self._ranks.broadcast_bytes(b"" if data == self._last_message else data)
+        is_repeated = data == self._last_message
+        self._last_message = b""  # in case a signal interrupts this call
+        self._broadcast(b"" if is_repeated else data)
         self._last_message = data
         self._sent_s = time.monotonic()
 
+    def _broadcast(self, data: bytes) -> bytes:
+        """Return rank 0's bytes, and adopt its counter."""
+        source = self._ranks.members[0]
+        header = torch.tensor([self.counter, len(data)], device="cpu")
+        dist.broadcast(header, source, self._ranks.group)
+        self.counter, size = header.tolist()
+        body = bytearray(data.ljust(size))
+        if body:
+            dist.broadcast(torch.frombuffer(body, dtype=torch.uint8), source, self._ranks.group)
+        return bytes(body)
+
     def _follow(self, target: object) -> Any:
         while True:
-            self._last_message = self._ranks.broadcast_bytes(b"") or self._last_message
+            self._last_message = self._broadcast(b"") or self._last_message
             message = pickle.loads(self._last_message)
             if isinstance(message, _Call):
                 message.method(target, *message.arguments)

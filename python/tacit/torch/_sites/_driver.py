@@ -30,7 +30,7 @@ class Driver:
         self._gradients = GradientCheck(script, reads_gradients)
         self._stopwatch = Stopwatch(model.device)
         self.model = model
-        self.progress = Progress(script.ranks.broadcast(script.state["samples"]), script.batch_size)
+        self.progress = Progress(script.state["samples"], script.batch_size)
         self.reads_gradients = reads_gradients
         self.precedes_optimizer = reads_gradients
 
@@ -105,11 +105,6 @@ class Driver:
 
     def _lead(self, function: Callable[[], Result], *roles: Role) -> Result:
         """Call a function on rank 0, which may access the model and the tensors of `roles`."""
-        # Relative to these samples, the progress is the same in most steps, and need not be sent.
-        samples = self.progress.samples
-        result, progress = self.model.serve(
-            lambda: (function(), self._job.progress().shifted(-samples)), roles
-        )
-        self.progress = progress.shifted(samples)
+        result, self.progress = self.model.serve_job(self._job, function, roles)
         self._stopwatch.start()
         return result

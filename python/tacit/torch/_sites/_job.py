@@ -66,9 +66,6 @@ class Progress(NamedTuple):
     def step(self) -> int:
         return self.samples // self.batch_size
 
-    def shifted(self, samples: int) -> "Progress":
-        return self._replace(samples=self.samples + samples)
-
 
 class StepJob(abc.ABC):
     """Connects a site's session to the others, and counts the script's steps.

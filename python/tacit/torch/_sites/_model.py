@@ -26,7 +26,7 @@ from .._replica._checksums import checksum
 from .._replica._flat import FlatView, part, pieces
 from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Tensors
-from ._job import Result, Script
+from ._job import Progress, Result, Script, StepJob
 from ._padding import Padding
 from ._sharded import ShardedState
 from ._snapshot import Snapshot
@@ -55,6 +55,12 @@ class Model(abc.ABC):
 
         The session may meanwhile access the weights, the running statistics and the `roles`.
         """
+
+    def serve_job(
+        self, job: StepJob, function: Callable[[], Result], roles: Sequence[Role]
+    ) -> tuple[Result, Progress]:
+        """Like `serve`, but also return the job's progress after the call."""
+        return self.serve(lambda: (function(), job.progress()), roles)
 
     def check_replicas(self) -> None:
         """After a step, raise ConfigError if the ranks do not train one model."""
@@ -199,6 +205,18 @@ class SiteModel(Model):
         finally:
             self._release_views()
 
+    def serve_job(
+        self, job: StepJob, function: Callable[[], Result], roles: Sequence[Role]
+    ) -> tuple[Result, Progress]:
+        def lead() -> tuple[Result, Progress]:
+            result = function()
+            progress = job.progress()
+            self._leader.counter = progress.samples  # most steps change nothing else
+            return result, progress._replace(samples=0)
+
+        result, progress = self.serve(lead, roles)
+        return result, progress._replace(samples=self._leader.counter)
+
     def check_replicas(self) -> None:
         if self._has_stepped or self._ranks.size == 1:
             return
@@ -313,9 +331,13 @@ class SiteModel(Model):
         else:
             _scatter(values, span, self._view(role))
 
-    def _run_pass(self, kind: PassKind, update: Update) -> torch.Tensor | None:
+    def _run_pass(self, kind: PassKind, update: Update) -> tuple[torch.Tensor | None, float]:
+        """Return the result of `ShardedState.run`, and `tacit_pass.queued_s`."""
         assert self._state is not None
-        return self._state.run(kind, update, self._view(Role.PARAMETERS))
+        stopwatch = Stopwatch(self.device)
+        sums = self._state.run(kind, update, self._view(Role.PARAMETERS))
+        is_timed = kind in (PassKind.SEND, PassKind.APPLY)
+        return sums, stopwatch.await_device() if is_timed else 0
 
     def _checksums(self, span: range, chunk_size: int) -> torch.Tensor:
         assert self._state is not None
@@ -403,10 +425,10 @@ class _PassStorage(_Storage):
 
     def run_pass(self, pointer: Pointer[Pass]) -> None:
         source = pointer[0]
-        stopwatch = Stopwatch(self._model.device)
-        sums = self._model.call(SiteModel._run_pass, PassKind(source.kind), Update.view_of(source))
+        sums, source.queued_s = self._model.call(
+            SiteModel._run_pass, PassKind(source.kind), Update.view_of(source)
+        )
         self._model.step = source.model_step
-        source.queued_s = stopwatch.await_device()
         if sums is not None:
             source.squared_norm = float(sums[0])
             ctypes.memmove(source.samples, sums[1:].data_ptr(), sums[1:].nbytes)

@@ -45,8 +45,9 @@ nav:
   - Getting started: getting-started.md
   - Train over slow links:
       - Running a DDP script: guides/ddp.md
-      - Training with PyTorch: guides/pytorch.md
-      - Networks between sites: guides/site-networks.md
+      - Checking your GPUs: guides/gpus.md
+      - Adding a Site to a script: guides/pytorch.md
+      - Connecting sites: guides/site-networks.md
       - Choosing a method: guides/choosing-a-method.md
       - Troubleshooting: guides/troubleshooting.md
   - Study methods:
@@ -54,7 +55,7 @@ nav:
       - Built-in tasks: guides/tasks.md
       - Monitoring: guides/monitoring.md
   - Run on a cluster:
-      - Multiple machines: guides/multi-node.md
+      - Launching on a cluster: guides/multi-node.md
       - Fault tolerance: guides/fault-tolerance.md
       - Checkpoints: guides/checkpoints.md
       - C and C++: guides/c-api.md

@@ -1,7 +1,7 @@
-"""Fine-tunes distilgpt2 on WikiText-2 with examples/finetune.py, and compares `auto` on a slow link
-with DDP and one worker.
+"""Fine-tunes all of GPT-2 on WikiText-2 with examples/finetune.py.
 
-The run of `auto` is killed and resumed. Results are cached, so an interrupted benchmark resumes.
+Four sites run it through `tacit launch` at R = 100. They are compared with DDP, with all and with
+half of the steps; one rank with the whole batch computes its gradients.
 """
 
 import argparse
@@ -9,161 +9,94 @@ import json
 import os
 import re
 import secrets
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from harness import ROOT, download, launcher_for, on_hosts, parse_with_cache, slow_link
-from runs import print_repeated_runs
+from harness import ROOT, download, link_for, on_hosts, parse_with_cache, print_table, require_data
 
-MODEL, PARAMETERS, RATIO = "distilbert/distilgpt2", 81_912_576, 100
-EXAMPLE = [sys.executable, "-B", ROOT / "examples/finetune.py"]
+MODEL = "openai-community/gpt2"
+PARAMETERS = 124_439_808
+RATIO = 100
+SITES = 4
+STEPS = 160
+TIMED_STEPS = 8
+# Without this, the page faults of large temporaries lengthen each step.
+MALLOC = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(1 << 32)}
 
 
-def site_commands(hosts, arguments, directory):
-    """Returns the commands that run the example as an independent site on each host."""
+def command_of(config, hosts, index, directory):
+    if config["launcher"] == "tacit":
+        launcher = [os.environ["TACIT_PROGRAM"], "launch", f"--nnodes={len(hosts)}"]
+        launcher += [f"--node-rank={index}", f"--master-addr={hosts[0]}"]
+    else:
+        launcher = [sys.executable, "-m", "torch.distributed.run", "--master-addr=127.0.0.1"]
+    data = Path(os.environ["TACIT_DATA"], "wikitext-2").resolve()
     return [
-        [
-            "on-host",
-            str(index + 1),
-            "env",
-            f"TACIT_JOIN={hosts[0] if index else ''}",
-            "GLOO_SOCKET_IFNAME=lo",
-            "OMP_NUM_THREADS=1",
-            *EXAMPLE,
-            *arguments,
-            f"--sites={len(hosts)}",
-            f"--index={index}",
-            f"--out={directory}/{index}",
-        ]
-        for index in range(len(hosts))
+        *("on-host", str(index + 1), *launcher),
+        *(ROOT / "examples/finetune.py", data / "train.txt", data / "valid.txt"),
+        f"--model={os.environ['PRETRAINED']}",
+        f"--out={directory}/{index}",
+        f"--batch-size={SITES // len(hosts)}",
+        f"--steps={config['steps']}",
+        f"--save-every={config['steps'] + 1}",
     ]
 
 
-def launch(first, *others, kill_after=None):
-    """Runs commands concurrently, and returns the output of the first."""
-    jobs = [subprocess.Popen(first, stdout=subprocess.PIPE, text=True, start_new_session=True)]
-    jobs += [
-        subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
-        for command in others
-    ]
-    output = ""
-    try:
+def train(config):
+    """Runs the example on each host, inside of scripts/hosts. Returns the first one's results."""
+    hosts = os.environ["TACIT_HOSTS"].split()
+    os.environ.update(MALLOC, OMP_NUM_THREADS="1", TACIT_SECRET=secrets.token_hex(32))
+    os.environ["TACIT_PYTHON"] = sys.executable
+    with tempfile.TemporaryDirectory() as directory:
+        first, *others = (command_of(config, hosts, k, directory) for k in range(len(hosts)))
+        jobs = [subprocess.Popen(first, stdout=subprocess.PIPE, text=True)]
+        jobs += [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in others]
+        output = ""
         for line in jobs[0].stdout:
             print(line, end="", file=sys.stderr)
             output += line
-            if line.startswith(f"step {kill_after}:"):
-                return output
         if any(job.wait() for job in jobs):
-            sys.exit("The example failed.")
-        return output
-    finally:
-        for job in jobs:
-            if job.poll() is None:
-                os.killpg(job.pid, signal.SIGKILL)
-                job.wait()
-
-
-def train_on_hosts(method, steps, model):
-    """Runs inside of scripts/hosts."""
-    hosts, data = (
-        os.environ["TACIT_HOSTS"].split(),
-        Path(os.environ["TACIT_DATA"], "wikitext-2").resolve(),
-    )
-    save_every, start_s = max(1, steps // 2), time.monotonic()
-    with tempfile.TemporaryDirectory() as directory:
-        arguments = [
-            data / "train.txt",
-            data / "valid.txt",
-            f"--model={model}",
-            f"--steps={steps}",
-            f"--save-every={save_every}",
-        ]
-        if method == "auto":
-            os.environ.update(TACIT_SECRET=secrets.token_hex(32), TACIT_JOB_NAME="finetune")
-            commands = site_commands(hosts, arguments, directory)
-            output = launch(*commands, kill_after=save_every + 2) + launch(*commands)
-        else:
-            output = launch(
-                [*launcher_for(hosts), *EXAMPLE, *arguments, f"--out={directory}", "--ddp"]
-            )
-    times = [
-        float(seconds) for seconds in re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)
-    ]
+            sys.exit("The example has failed.")
+    times = list(map(float, re.findall(r"^step .* ([\d.]+) s$", output, re.MULTILINE)))
     return {
         "loss": float(re.search(r"validation loss (\S+)", output)[1]),
-        "step_s": statistics.fmean(times or [0]),
-        "time_s": round(time.monotonic() - start_s),
+        "step_s": statistics.median(times),
+        "time_s": round(sum(times)),
         "bytes": int(subprocess.check_output(["link", "bytes", "1"]).split()[0]),
     }
 
 
-def measure(cache, method, steps, model, rate=None):
-    key = f"{method} steps={steps}"
-    if key not in cache.results:
-        result = on_hosts(
-            1 if method == "one-worker" else 2,
-            slow_link(rate) if rate else [],
-            __file__,
-            "--train",
-            method,
-            "--steps",
-            steps,
-            "--model",
-            model,
-        )
-        cache.add(key, {**result, "bit_per_s": rate})
-    return cache.results[key]
+def measure(cache, launcher, hosts, steps, link=()):
+    def run():
+        require_data("wikitext-2")
+        os.environ["PRETRAINED"] = download(MODEL)
+        config = json.dumps({"launcher": launcher, "steps": steps})
+        return on_hosts(hosts, link, __file__, "--train", config) | {"link": link}
+
+    return cache.measure(f"gpt2 {launcher} hosts={hosts} steps={steps}", run)
 
 
 def main():
     parser = argparse.ArgumentParser("scripts/bench finetune", description=__doc__)
-    parser.add_argument(
-        "--steps", type=int, default=300, help="steps of 512 tokens per host (default: %(default)s)"
-    )
-    parser.add_argument("--train", help=argparse.SUPPRESS)
-    parser.add_argument("--model", help=argparse.SUPPRESS)
+    parser.add_argument("--train", type=json.loads, help=argparse.SUPPRESS)
     arguments, cache = parse_with_cache(parser, "finetune")
     if arguments.train:
-        return print(json.dumps(train_on_hosts(arguments.train, arguments.steps, arguments.model)))
-    if "TACIT_DATA" not in os.environ:
-        sys.exit("Set TACIT_DATA to the directory that contains wikitext-2/.")
-    if arguments.rerun:
-        cache.expire(arguments.rerun)
+        return print(json.dumps(train(arguments.train)))
 
-    model = download(MODEL)
-    initial, alone = (measure(cache, "one-worker", steps, model) for steps in (0, arguments.steps))
-    ddp = measure(cache, "ddp", arguments.steps, model)
-    # Between two hosts, an all-reduce sends the model once in each direction.
-    auto = measure(
-        cache, "auto", arguments.steps, model, rate=32 * PARAMETERS / (RATIO * alone["step_s"])
-    )
-
-    print(
-        "| Run | Validation loss | MB sent per host | Seconds per step | Seconds |\n| --- | --: "
-        "| --: | --: | --: |"
-    )
-    print(f"| Pretrained model | {initial['loss']:.3f} | | | |")
-    print(f"| DDP, unlimited link | {ddp['loss']:.3f} | {ddp['bytes'] / 1e6:,.0f} | | |")
-    for name, run in {
-        "One worker": alone,
-        f"auto, {auto['bit_per_s'] / 1e6:.1f} Mbit/s": auto,
-    }.items():
-        print(
-            f"| {name} | {run['loss']:.3f} | {run['bytes'] / 1e6:,.0f} | {run['step_s']:.1f} | "
-            f"{run['time_s']:,} |"
-        )
-    print(
-        f"\nCompared with DDP, the loss of auto differs by {auto['loss'] / ddp['loss'] - 1:+.2%}, "
-        f"and it sends {ddp['bytes'] / auto['bytes']:.0f} times fewer bytes. It recovers "
-        f"{(alone['loss'] - auto['loss']) / (alone['loss'] - ddp['loss']):.0%} of DDP's advantage "
-        "over one worker."
-    )
-    print_repeated_runs(cache)
+    half = measure(cache, "torchrun", 1, STEPS // 2)["loss"]
+    full = measure(cache, "torchrun", 1, STEPS)["loss"]
+    # The sites share this machine's cores, so their steps are timed as independent jobs.
+    step_s = measure(cache, "torchrun", SITES, TIMED_STEPS)["step_s"]
+    sites = measure(cache, "tacit", SITES, STEPS, link_for(RATIO, PARAMETERS, step_s))
+    row = [f"{loss:.3f}" for loss in (full, half, sites["loss"])]
+    row.append(f"{(half - sites['loss']) / (half - full):.0%}")
+    row.append(f"{sites['time_s'] / STEPS / step_s:.2f}")
+    row.append(f"{sites['bytes'] / 1e6:,.0f}")
+    header = ["DDP", "DDP, half the steps", "Four sites", "Gap closed", "Relative step time"]
+    print_table([*header, "MB sent per site"], [row])
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
 """Measures how accurately `tacit simulate` predicts step times on slow links.
 
-    scripts/bench net prediction
-
 For each host count and link rate, measures the network (`tacit bench net`) and the compute time of
 a step without communication, predicts all recipes from those two, and then runs them. Runs inside
 scripts/hosts with 8 hosts.
 """
 
+import argparse
 import json
 import os
 import pathlib
@@ -16,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 
-TACIT = os.environ["TACIT_PROGRAM"]
+TACIT = os.environ.get("TACIT_PROGRAM", "tacit")
 TASK, STEPS = "mlp(hidden=400, layers=2)", 48
 RECIPES = [
     "parallel",
@@ -167,6 +166,7 @@ def compare(setup, directory):
 
 
 def main():
+    argparse.ArgumentParser("scripts/bench prediction", description=__doc__).parse_args()
     print(
         "| backend, hosts, links | recipe | predicted ms | measured ms | error |\n| --- | --- | "
         "--: | --: | --: |"

@@ -12,7 +12,7 @@ import unittest
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "bench/efficiency"))
 
-from runs import Cache, complete, execute, print_repeated_runs
+from runs import Cache, complete, execute, median_and_range
 from study import Estimate, Study, dry_run, summarize, time_to
 from workloads import Workload
 
@@ -106,9 +106,8 @@ class Caching(unittest.TestCase):
         cache = Cache(self.file)
         self.assertEqual(cache.results["timed"], {"time_s": 14})
         self.assertTrue(all(run.revision and run.date for run in cache.history))
-        with contextlib.redirect_stdout(io.StringIO()) as output:
-            print_repeated_runs(cache)
-        self.assertIn("| timed | 4 | time_s 12 (10–30) |", output.getvalue())
+        times = [result["time_s"] for result in cache.all_results("timed")]
+        self.assertEqual(median_and_range(times, ".0f"), "12 (10–30)")
 
     def test_returns_divergence_and_rejection_as_results(self):
         self.assertEqual(

@@ -16,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def parse_with_cache(parser, name):
     """Adds the options of a result cache, and returns the parsed arguments and the cache."""
+    parser.add_argument("--report", action="store_true", help="only print the saved results")
     parser.add_argument(
         "--rerun",
         metavar="PATTERN",
@@ -29,7 +30,23 @@ def parse_with_cache(parser, name):
         help="cache file",
     )
     arguments = parser.parse_args()
-    return arguments, Cache(arguments.results)
+    cache = Cache(arguments.results, is_read_only=arguments.report)
+    if arguments.rerun:
+        cache.expire(arguments.rerun)
+    return arguments, cache
+
+
+def require_data(*names):
+    """Exits unless TACIT_DATA contains these data sets."""
+    directory = os.environ.get("TACIT_DATA")
+    if not directory or not all(Path(directory, name).exists() for name in names):
+        sys.exit(f"Set TACIT_DATA to the directory that contains {', '.join(names)}.")
+
+
+def print_table(header, rows):
+    """Prints a Markdown table. Only its first column is aligned to the left."""
+    rows = [header, ["---", *(len(header) - 1) * ["--:"]], *rows]
+    print(*(f"| {' | '.join(map(str, row))} |" for row in rows), sep="\n", end="\n\n", flush=True)
 
 
 def download(model):
@@ -57,28 +74,16 @@ def slow_link(bit_per_s, rtt_ms=0):
     return [f"--rate={bit_per_s:.0f}bit", f"--burst={2 * 1514}", f"--rtt-ms={rtt_ms}"]
 
 
+def link_for(ratio, parameters, step_s):
+    """Returns the link on which a float32 all-reduce among four hosts takes `ratio` steps."""
+    return slow_link(1.5 * 32 * parameters / (ratio * step_s))
+
+
 def on_hosts(count, link, *arguments):
     """Runs Python inside of scripts/hosts, and returns the JSON that it prints."""
     return output_of(
         ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments
     )
-
-
-def launcher_for(hosts):
-    """Returns the command prefix that starts one rank on each of the virtual hosts."""
-    variables = [f"{name}={os.environ[name]}" for name in ("TACIT_LIBRARY", "PYTHONPATH")]
-    return [
-        os.environ["TACIT_PROGRAM"],
-        "launch",
-        "-H",
-        ",".join(hosts),
-        "--no-prefix",
-        "--",
-        "env",
-        *variables,
-        "GLOO_SOCKET_IFNAME=eth0",
-        "OMP_NUM_THREADS=1",
-    ]
 
 
 def sent_bytes():

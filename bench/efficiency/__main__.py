@@ -10,15 +10,13 @@ import argparse
 import collections
 import os
 import sys
-from pathlib import Path
 
 import corpora
-from report import COLORS, chart, print_table
-from runs import Cache, complete, estimate, execute, print_repeated_runs
+from harness import ROOT, parse_with_cache
+from report import COLORS, chart, print_study, print_summary
+from runs import complete, estimate, execute
 from study import Study, dry_run
 from workloads import WORKLOADS
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def parse_arguments():
@@ -37,11 +35,6 @@ def parse_arguments():
         "--ratios", type=int, nargs="+", metavar="R", help="run only these of the workloads' ratios"
     )
     parser.add_argument(
-        "--rerun",
-        metavar="PATTERN",
-        help="repeat the runs whose command line matches this regular expression",
-    )
-    parser.add_argument(
         "--jobs",
         type=int,
         default=os.cpu_count(),
@@ -49,19 +42,12 @@ def parse_arguments():
         help="parallel runs (default: %(default)s)",
     )
     parser.add_argument(
-        "--report", action="store_true", help="report the cached results without training"
+        "--summary", action="store_true", help="print one table of all efficiencies, and no charts"
     )
-    parser.add_argument(
-        "--results",
-        type=Path,
-        default=ROOT / "bench/results/efficiency.jsonl",
-        metavar="FILE",
-        help="cache file",
-    )
-    arguments = parser.parse_args()
+    arguments, cache = parse_with_cache(parser, "efficiency")
     if unknown := set(arguments.workloads) - set(WORKLOADS):
         parser.error(f"unknown workload {unknown.pop()}; choose from {', '.join(WORKLOADS)}")
-    return arguments
+    return arguments, cache
 
 
 def count_parameters(names, cache):
@@ -91,8 +77,8 @@ def count_parameters(names, cache):
 
 
 def main():
-    arguments = parse_arguments()
-    names, cache = arguments.workloads or list(WORKLOADS), Cache(arguments.results)
+    arguments, cache = parse_arguments()
+    names = arguments.workloads or list(WORKLOADS)
     os.environ.setdefault("TACIT_PROGRAM", str(ROOT / "build/release/tacit"))
 
     def evaluate():
@@ -118,21 +104,20 @@ def main():
             if not arguments.only or request.method in ("reference", *arguments.only)
         }
 
-    if arguments.rerun:
-        cache.expire(arguments.rerun)
     if not arguments.report:
         count_parameters(names, cache)
         print(f"To do: {estimate(plan(), arguments.jobs)}", flush=True)
         complete(cache, plan, arguments.jobs)
 
+    if arguments.summary:
+        return print_summary((study.name, rows) for study, _, rows, _ in evaluate())
     charts = ROOT / "build/efficiency"
     charts.mkdir(parents=True, exist_ok=True)
     for study, ratios, rows, scaling in evaluate():
-        print_table(study, rows, scaling)
+        print_study(study, rows, scaling)
         (charts / f"{study.name}.svg").write_text(
             chart(f"{study.name}, {study.workload.nodes} workers", rows, ratios)
         )
-    print_repeated_runs(cache)
     print(f"\nCharts are in {charts}.")
     if missing := plan():
         print(

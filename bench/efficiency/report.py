@@ -3,7 +3,9 @@
 import math
 import statistics
 
+from harness import print_table
 from study import Estimate, succeeded, summarize
+from workloads import BASELINES
 
 COLORS = {
     "auto": "#d55e00",
@@ -18,7 +20,35 @@ COLORS = {
 }
 
 
-def print_table(study, rows, scaling):
+def print_summary(studies):
+    """Prints the efficiencies of `auto`, of one worker, and of the best other method, if any."""
+
+    def efficiency(row):
+        return summarize(row.efficiencies).replace(" ", "&nbsp;")
+
+    table = []
+    for name, (one_worker, *rows) in studies:
+        for auto in (row for row in rows if row.method == "auto"):
+            others = [
+                row
+                for row in rows
+                if row.ratio == auto.ratio and row.method in BASELINES and row.efficiencies
+            ]
+            cells = [f"`{name}`", auto.ratio, efficiency(auto), efficiency(one_worker)]
+            if others:
+                best = max(others, key=mean_efficiency)
+                cells.append(f"`{best.method}`: {efficiency(best)}")
+            table.append(cells)
+    header = ["Workload", "R", "`auto`", "One machine", "Best other method"]
+    columns = max(map(len, table))
+    print_table(header[:columns], [[*cells, "–"][:columns] for cells in table])
+
+
+def mean_efficiency(row):
+    return statistics.fmean(value for value, _ in row.efficiencies)
+
+
+def print_study(study, rows, scaling):
     workload = study.workload
     print(f"\n## {study.name}: {workload.nodes} workers, {workload.steps} steps\n")
     for method, ((lr, *_), tuned) in study.lrs.items():
@@ -56,11 +86,7 @@ def print_table(study, rows, scaling):
 def chart(title, rows, ratios):
     """Returns an SVG chart of efficiency against R. Hollow markers are bounds."""
     left, right, top, bottom = 64, 520, 44, 344
-    means = [
-        (row, statistics.fmean(value for value, _ in row.efficiencies))
-        for row in rows
-        if row.efficiencies
-    ]
+    means = [(row, mean_efficiency(row)) for row in rows if row.efficiencies]
     ticks = max([5, *(math.ceil(5 * mean) for _, mean in means)])
 
     def x(ratio):

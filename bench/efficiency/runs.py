@@ -1,11 +1,11 @@
 """Runs tacit commands and keeps their results."""
 
-import collections
 import json
 import os
 import re
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
@@ -37,10 +37,12 @@ class Cache:
         history: All runs, oldest first.
         results: The latest result of each command, unless it has expired.
         missing: The requests for which `get` has found no result.
+        is_read_only: Whether nothing may run. Expired results then count too.
     """
 
-    def __init__(self, file):
+    def __init__(self, file, is_read_only=False):
         self.file = file
+        self.is_read_only = is_read_only
         self.history = []
         self.results = {}
         self.missing = {}
@@ -54,6 +56,15 @@ class Cache:
                 self.missing.get(command, request), request, key=lambda r: (not r.ready, r.priority)
             )
         return self.results.get(command)
+
+    def measure(self, command, run):
+        """Returns the latest result of a command, or else saves and returns that of `run()`."""
+        if command not in self.results:
+            if self.is_read_only:
+                sys.exit(f"There is no saved run of {command}.")
+            print(command, file=sys.stderr)
+            self.add(command, run())
+        return self.results[command]
 
     def add(self, command, result):
         date = time.strftime("%Y-%m-%d", time.gmtime())
@@ -76,7 +87,8 @@ class Cache:
     def _load(self, entry):
         command = entry.pop("command")
         if entry.get("expired"):
-            self.results.pop(command, None)
+            if not self.is_read_only:
+                self.results.pop(command, None)
             return
         revision = entry.pop("revision")
         date = entry.pop("date")
@@ -106,28 +118,6 @@ def median_and_range(values, spec):
     low = format(values[0], spec)
     high = format(values[-1], spec)
     return median if low == high else f"{median} ({low}–{high})"
-
-
-def print_repeated_runs(cache):
-    """Prints the median and range of each number that has been measured more than once."""
-    rows = []
-    for command in cache.results:
-        results = cache.all_results(command)
-        numbers = collections.defaultdict(list)
-        for result in results:
-            for name, value in result.items():
-                if type(value) in (int, float):
-                    numbers[name].append(value)
-            if result.get("curve"):
-                time_s, loss = result["curve"][-1]
-                numbers["final time_s"].append(time_s)
-                numbers["final loss"].append(loss)
-        if len(results) > 1:
-            cells = (f"{name} {median_and_range(one, '.4g')}" for name, one in numbers.items())
-            rows.append(f"| {command} | {len(results)} | {', '.join(cells)} |")
-    if rows:
-        print("\nFigures without a range come from the latest run. These have several runs:\n")
-        print("| Measurement | Runs | Median (range) |", "| --- | --: | --- |", *rows, sep="\n")
 
 
 def execute(command):

@@ -5,26 +5,32 @@ the gap between DDP with half of the steps and DDP with all of them.
 """
 
 import argparse
-import math
 import os
 import statistics
 import sys
 from pathlib import Path
 
-from harness import download, on_hosts, output_of, parse_with_cache, slow_link
+from harness import (
+    download,
+    link_for,
+    on_hosts,
+    output_of,
+    parse_with_cache,
+    print_table,
+    require_data,
+)
 from suite import PRETRAINED, RATIO, SEEDS, SITES, WORKLOADS
 
 SCRIPT = Path(__file__).with_name("train.py")
 
 
 class Study:
-    """The runs of one workload. Unless `trains` is set, a missing one has a loss of NaN."""
+    """The runs of one workload."""
 
-    def __init__(self, name, cache, trains):
+    def __init__(self, name, cache):
         self.name = name
         self.workload = WORKLOADS[name]
         self.cache = cache
-        self.trains = trains
         self.lr = min(self.workload.lrs, key=lambda lr: self.ddp(lr=lr)["loss"])
 
     def ddp(self, ranks=SITES[0], *, length=1, lr=None, seed=SEEDS[0]):
@@ -37,8 +43,7 @@ class Study:
         arguments = "auto", self.name, sites, self.workload.steps, self.lr, SEEDS[0]
 
         def train():
-            all_reduce_bits = 1.5 * 32 * self.ddp()["parameters"]
-            link = slow_link(all_reduce_bits / (RATIO * self.workload.step_s))
+            link = link_for(RATIO, self.ddp()["parameters"], self.workload.step_s)
             return on_hosts(sites, link, SCRIPT, *arguments)
 
         return self._cached(arguments, train)
@@ -48,47 +53,41 @@ class Study:
         return (half - self.auto(sites)["loss"]) / (half - self.ddp(sites)["loss"])
 
     def _cached(self, arguments, train):
-        key = " ".join(map(str, arguments))
-        if self.trains and key not in self.cache.results:
-            print(key, file=sys.stderr)
-            self.cache.add(key, train())
-        return self.cache.results.get(key, {"loss": math.nan})
-
-
-def print_row(*cells):
-    cells = ("–" if cell.startswith("nan") else cell for cell in cells)
-    print(f"| {' | '.join(cells)} |", flush=True)
+        return self.cache.measure(" ".join(map(str, arguments)), train)
 
 
 def print_calibration(studies):
-    print_row("Workload", "Steps", "lr", "DDP", "Half the steps", "Gap, standard deviations")
-    print_row("---", *5 * ["--:"])
+    rows = []
     for study in studies:
         losses = [study.ddp(seed=seed)["loss"] for seed in SEEDS]
         full = statistics.fmean(losses)
         half = statistics.fmean(study.ddp(length=0.5, seed=seed)["loss"] for seed in SEEDS)
-        deviation = math.nan if math.isnan(full) else statistics.stdev(losses)
-        print_row(
-            study.workload.description,
-            f"{study.workload.steps:,}",
-            f"{study.lr:g}",
-            f"{full:#.4g}",
-            f"{half:#.4g}",
-            f"{(half - full) / deviation:.1f}",
+        rows.append(
+            [
+                study.workload.description,
+                f"{study.workload.steps:,}",
+                f"{study.lr:g}",
+                f"{full:#.4g}",
+                f"{half:#.4g}",
+                f"{(half - full) / statistics.stdev(losses):.1f}",
+            ]
         )
+    print_table(
+        ["Workload", "Steps", "lr", "DDP", "Half the steps", "Gap, standard deviations"], rows
+    )
 
 
 def print_comparison(studies, site_counts):
-    print_row("Gap closed", *(f"{sites} sites" for sites in site_counts))
-    print_row("---", *len(site_counts) * ["--:"])
-    for study in studies:
-        shares = map(study.gap_closed, site_counts)
-        print_row(study.workload.description, *(f"{share:.0%}" for share in shares))
-    means = (
-        statistics.fmean(min(study.gap_closed(sites), 1) for study in studies)
-        for sites in site_counts
+    shares = {
+        study.workload.description: list(map(study.gap_closed, site_counts)) for study in studies
+    }
+    shares["Mean, counting at most 100%"] = [
+        statistics.fmean(min(share, 1) for share in column) for column in zip(*shares.values())
+    ]
+    print_table(
+        ["Gap closed", *(f"{sites} sites" for sites in site_counts)],
+        [[name, *(f"{share:.0%}" for share in row)] for name, row in shares.items()],
     )
-    print_row("Mean, counting at most 100%", *(f"{mean:.0%}" for mean in means))
 
 
 def main():
@@ -101,26 +100,22 @@ def main():
         type=int,
         nargs="*",
         default=SITES,
-        help="numbers of sites; without any, only DDP runs (default: 2 4 8)",
+        help="numbers of sites; without any, shows the gaps of DDP (default: 2 4 8)",
     )
-    parser.add_argument("--report", action="store_true", help="only print the cached results")
     arguments, cache = parse_with_cache(parser, "validation")
     names = arguments.names or list(WORKLOADS)
     if unknown := set(names) - set(WORKLOADS):
         parser.error(f"unknown workload {unknown.pop()}")
     if not arguments.report:
-        if "TACIT_DATA" not in os.environ:
-            parser.error("TACIT_DATA must contain cifar10/, mnist/, warandpeace/ and wikitext-2/")
+        require_data("cifar10", "mnist", "warandpeace", "wikitext-2")
         if "lora" in names:
             os.environ["PRETRAINED"] = download(PRETRAINED)
-    if arguments.rerun:
-        cache.expire(arguments.rerun)
 
-    studies = [Study(name, cache, trains=not arguments.report) for name in names]
-    print_calibration(studies)
+    studies = [Study(name, cache) for name in names]
     if arguments.sites:
-        print()
         print_comparison(studies, arguments.sites)
+    else:
+        print_calibration(studies)
 
 
 if __name__ == "__main__":

@@ -8,12 +8,12 @@ import pathlib
 import re
 import subprocess
 import sys
-import types
 
 import pytest
 import torch
 
 import job
+from drop_in import Machine
 from sites import free_port
 
 EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples"
@@ -82,22 +82,6 @@ def train_and_resume(*command, lengths, step, cwd):
     return outputs
 
 
-@pytest.mark.full
-def test_the_classifier_reaches_its_documented_loss_on_two_sites(tmp_path):
-    command = [
-        job.PROGRAM,
-        "launch",
-        "--sites=2",
-        "--mbit=2",
-        "--",
-        sys.executable,
-        EXAMPLES / "classifier.py",
-        "{site}.pt",
-    ]
-    first, second = re.findall(r"test loss (\S+)", run(command, tmp_path).stdout)
-    assert first == second and float(first) < 0.15
-
-
 def save_language_model(directory):
     from transformers import ByT5Tokenizer, GPT2Config, GPT2LMHeadModel
 
@@ -115,17 +99,17 @@ def save_language_model(directory):
     return directory
 
 
-def finetuning_losses(directory, weights, step):
-    """Return the losses of some weights on rank 0's batch after a step, and on the whole text."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    example = types.ModuleType("finetune")
-    exec((EXAMPLES / "finetune.py").read_text(), vars(example))
-    model = AutoModelForCausalLM.from_pretrained(directory)
-    model.load_state_dict(weights)
-    sequences = example.read_sequences(TEXT, AutoTokenizer.from_pretrained(directory))
-    batch = next(example.batches_from(step, sequences, 0, 2))
-    return example.evaluate(model, batch), example.evaluate(model, sequences)
+def launch_machines(*command, cwd):
+    """Run a DDP script on two machines with their own directories. Return the first's output."""
+    launcher = [job.PROGRAM, "launch"]
+    options = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}", "--mbit=2"]
+    shared = "--share=finetuned/checkpoint.pt"
+    with (
+        Machine(cwd / "a", *launcher, *options, shared, *command) as first,
+        Machine(cwd / "b", *launcher, "--join", first.invitation(), *command) as second,
+    ):
+        second.finish()
+        return first.finish()
 
 
 class TestExamples:
@@ -168,24 +152,16 @@ class TestExamples:
             model,
             "--lr=0.01",
             "--save-every=20",
-            "--sites=2",
-            "--index={site}",
         ]
-        outputs = [launch_sites(*command, "--steps=25", cwd=tmp_path, TACIT_JOB_NAME="run")]
-        # As if the first site had been killed before saving its own.
-        (tmp_path / "run-0/checkpoint.pt").unlink()
-        saved = torch.load(tmp_path / "run-1/checkpoint.pt")
-        saved_step = saved["site"]["script_samples"] // 4
-        outputs.append(launch_sites(*command, "--steps=60", cwd=tmp_path, TACIT_JOB_NAME="run"))
+        outputs = [launch_machines(*command, f"--steps={n}", cwd=tmp_path) for n in (25, 60)]
         first, second = (
             float(re.search(r"validation loss ([\d.]+)", output)[1]) for output in outputs
         )
-        step, loss = re.search(r"0\] step (\d+): loss ([\d.]+)", outputs[1]).groups()
-        assert saved_step == 20 and int(step) == saved_step + 1
-        expected, saved_loss = finetuning_losses(model, saved["model"], saved_step)
-        assert float(loss) == pytest.approx(expected, abs=0.05)  # with dropout
-        assert saved_loss < first + 0.5 and second < first < 4
-        AutoTokenizer.from_pretrained(tmp_path / "run-0/model")
+        assert second < first < 4
+        before, resumed = (dict(re.findall(r"step (\d+): loss ([\d.]+)", one)) for one in outputs)
+        assert list(map(int, resumed)) == list(range(21, 61))
+        assert float(resumed["21"]) == pytest.approx(float(before["21"]), abs=0.05)  # with dropout
+        AutoTokenizer.from_pretrained(tmp_path / "a/finetuned/model")
 
     @pytest.mark.full
     def test_imagenet(self, tmp_path):

@@ -1,6 +1,8 @@
 """Injects random faults into a job of sites."""
 
 import collections
+import os
+import pathlib
 import random
 import signal
 import statistics
@@ -77,6 +79,41 @@ def start_together(directory, seed):
         assert {result["steps"] for result in results} == {10}, cluster.describe()
         assert len({result["checksum"] for result in results}) == 1, cluster.describe()
         assert not any("warning" in site.output for site in sites), cluster.describe()
+
+
+def resources_of(site):
+    """Return the resident megabytes, the threads and the file descriptors of a site's rank 0."""
+    process = pathlib.Path(f"/proc/{site.pids[0]}")
+    pages = int((process / "statm").read_text().split()[1])
+    counts = (len(os.listdir(process / name)) for name in ("task", "fd"))
+    return [round(pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 2), *counts]
+
+
+def soak(directory, faults, interval_s=60):
+    """Run three sites with one fault per interval. The first forwards, and only the last restarts.
+
+    Return the number of rounds, and the resources of the first two sites after each fault.
+    """
+    generator = random.Random(0)
+    options = {"heartbeat_timeout_s": 4, "width": 512, "step_s": 0.05, "record_every": 20}
+    with Cluster(directory, **options) as cluster:
+        sites = [cluster.add(name, accepts=name == "a") for name in "abc"]
+        cluster.add("stranger", start=False).secret = "77" * 32
+        cluster.await_training(*sites)
+        begin_s = time.monotonic()
+        resources = {site.name: [] for site in sites[:2]}
+        for index in range(faults):
+            kind = KINDS[index % len(KINDS)]
+            victim = sites[-1] if kind in ("kill", "preemption") else generator.choice(sites)
+            end = begin_fault(cluster, kind, victim)
+            time.sleep(generator.uniform(0, 2 * options["heartbeat_timeout_s"]))
+            end()
+            time.sleep(max(0, begin_s + (index + 1) * interval_s - time.monotonic()))
+            cluster.await_training(*sites)
+            for site in sites[:2]:
+                resources[site.name].append(resources_of(site))
+            print(kind, victim.name, *(one[-1] for one in resources.values()), flush=True)
+        return {"rounds": cluster.finish(*sites)[0]["rounds"], "resources": resources}
 
 
 def inject_faults(directory, seed, count, method="auto"):

@@ -124,6 +124,7 @@ def train(
     if data_seed is not None:
         torch.manual_seed(data_seed)
     steps = 0
+    rounds = 0
     first_step = site.step
     while not site.finished and not site._ranks.broadcast((directory / "stop").exists()):
         while (directory / "pause").exists():
@@ -137,7 +138,9 @@ def train(
         loss.backward()
         site.report_loss(loss)
         time.sleep(step_s)
+        shared_samples = site._driver.shared_samples
         optimizer.step()
+        rounds += site._driver.shared_samples > shared_samples
         if scheduler:
             scheduler.step()  # raises beyond its last step
         steps += 1
@@ -167,6 +170,7 @@ def train(
     site.end()
     return {
         "steps": steps,
+        "rounds": rounds,
         "skipped_steps": skipped_steps,
         "step": site.samples // (16 * site._ranks.size),  # the job may exceed `steps`
         "samples": site.samples,

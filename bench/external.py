@@ -1,0 +1,106 @@
+"""Prints the saved results of scripts that are not part of this repository.
+
+losses  the checkpoints of third-party DDP scripts on four sites
+steps   the step times of those scripts on two sites
+sites   real sites on the workload `corpora` of the efficiency benchmark
+"""
+
+import argparse
+import json
+import statistics
+
+from harness import ROOT, print_table
+from runs import median_and_range
+
+SCRIPTS = {
+    "nanogpt": "nanoGPT",
+    "timm": "timm's `train.py`",
+    "diffusers": "diffusers' unconditional example",
+    "clm": "transformers' `run_clm.py`",
+    "sft": "TRL's SFT",
+    "fabric": "Fabric's image classifier",
+}
+SCENARIOS = {
+    "r30": "4 sites, R = 30",
+    "r300": "4 sites, R = 300",
+    "n8": "8 sites, R = 30",
+    "latency": "4 sites, lossy link",
+    "unequal": "3 unequal sites",
+}
+
+
+def read(name, **fields):
+    """Returns the saved runs whose fields have these values, oldest first."""
+    runs = map(json.loads, (ROOT / f"bench/results/{name}.jsonl").read_text().splitlines())
+    return [run for run in runs if fields.items() <= run.items()]
+
+
+def of_latest_revision(runs):
+    return [run for run in runs if run["revision"] == runs[-1]["revision"]]
+
+
+def losses():
+    rows = []
+    for script, name in SCRIPTS.items():
+        runs = [run for run in read("ddp-scripts", script=script) if "four sites" in run["run"]]
+        by_seed = []
+        for run in of_latest_revision(runs):
+            full, half = (
+                read("ddp-scripts", script=script, seed=run["seed"], run=kind)[-1]
+                for kind in ("DDP", "DDP, half the steps")
+            )
+            by_seed.append((full["loss"], half["loss"], run["loss"]))
+        full, half, own = map(statistics.fmean, zip(*by_seed))
+        cells = (f"{loss:#.4g}" for loss in (full, half, own))
+        rows.append([name, len(by_seed), *cells, f"{(half - own) / (half - full):.0%}"])
+    print_table(["Script", "Seeds", "DDP", "Half the steps", "Four sites", "Gap closed"], rows)
+
+
+def steps():
+    rows = {}
+    for script, name in SCRIPTS.items():
+        for run in read("ddp-scripts", script=script):
+            if "loss" not in run:
+                row = rows.setdefault((name, run["run"].rpartition(", ")[2]), {})
+                row["DDP" if "DDP" in run["run"] else "tacit"] = f"{run['step_ms'] / 1e3:.2f}"
+    print_table(
+        ["Script", "Workload", "DDP, unlimited link", "tacit"],
+        [[*key, row["DDP"], row["tacit"]] for key, row in rows.items()],
+    )
+
+
+def sites():
+    revision = read("four-sites")[-1]["revision"]
+    rows = []
+    for scenario, name in SCENARIOS.items():
+        runs = read("four-sites", scenario=scenario, revision=revision)
+        # A loss below the synchronous one counts as equal to it.
+        efficiencies = (min(run["efficiency"], run["throughput_share"]) for run in runs)
+        megabytes = (
+            statistics.median(run["sites"][0][key] for run in runs)
+            for key in ("payload_mb", "control_mb", "header_mb")
+        )
+        rows.append(
+            [
+                name,
+                len(runs),
+                f"{statistics.median(run['loss'] for run in runs):.3f}",
+                median_and_range(efficiencies, ".2f"),
+                f"{statistics.median(run['max_waiting'] for run in runs):.0%}",
+                " / ".join(f"{size:.1f}" for size in megabytes),
+            ]
+        )
+    header = ["Job", "Runs", "Loss", "Efficiency", "Waiting", "MB of payload / control / headers"]
+    print_table(header, rows)
+
+
+def main():
+    tables = {table.__name__: table for table in (losses, steps, sites)}
+    parser = argparse.ArgumentParser(
+        "scripts/bench external", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("table", choices=tables)
+    tables[parser.parse_args().table]()
+
+
+main()

@@ -1,4 +1,4 @@
-"""Runs the code blocks of the PyTorch guide as they are written, apart from SUBSTITUTIONS and
+"""Runs the code blocks of the PyTorch guides as they are written, apart from SUBSTITUTIONS and
 addresses.
 """
 
@@ -16,6 +16,7 @@ import pytest
 import torch
 
 import job
+from drop_in import EXAMPLE, Machine
 from sites import free_port, wait_until
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -23,36 +24,39 @@ FENCE = re.compile(r"^ *(?:```|~~~)(\w*)[^\n]*\n(.*?)^ *(?:```|~~~)", re.DOTALL 
 SUBSTITUTIONS = {
     r"\bcuda\b": "cpu",
     r"-n 4\b": "-n 2",
-    r"--nproc_per_node [48]\b": "--nproc_per_node 1",
+    r"(--nproc.per.node) [48]\b": r"\1 1",
+    r"--nnodes 4\b": "--nnodes 2",
+    r"plain_ddp\.py$": r"\g<0> --samples 640",
     r"\b124e6\b": "1e4",
     r"tacit\.selftest$": r"\g<0> --parameters 1e4",
-    r"valid\.txt$": r"\g<0> --steps 2",
+    r"valid\.txt$": r"\g<0> --steps 4",
     r"^\.\.\.": "train()",
 }
 
 
-class Guide:
-    """A page's code blocks, by line number. `text` blocks hold output."""
+class Guides:
+    """The code blocks of some pages, by page and line. `text` blocks hold output."""
 
-    def __init__(self, name):
-        self.name, text = name, (ROOT / "docs/guides" / name).read_text()
-        self.blocks = {
-            text.count("\n", 0, match.start()) + 1: textwrap.dedent(match[2])
-            for match in FENCE.finditer(text)
-            if match[1] != "text"
-        }
+    def __init__(self, *names):
+        self.blocks = {}
+        for name in names:
+            text = (ROOT / "docs/guides" / name).read_text()
+            for match in FENCE.finditer(text):
+                line = text.count("\n", 0, match.start()) + 1
+                if match[1] != "text":
+                    self.blocks[f"{name}:{line}"] = textwrap.dedent(match[2])
         self.untested = dict(self.blocks)
 
     def select(self, phrase):
         """Return the blocks that contain a phrase, as test parameters."""
-        lines = [line for line, code in self.blocks.items() if phrase in code]
-        assert lines, f"no block of {self.name} contains {phrase!r}"
-        for line in lines:
-            self.untested.pop(line, None)
-        return [pytest.param(substitute(self.blocks[line]), id=f"line{line}") for line in lines]
+        places = [place for place, code in self.blocks.items() if phrase in code]
+        assert places, f"no block contains {phrase!r}"
+        for place in places:
+            self.untested.pop(place, None)
+        return [pytest.param(substitute(self.blocks[place]), id=place) for place in places]
 
 
-GUIDE = Guide("pytorch.md")
+GUIDES = Guides("pytorch.md", "ddp.md", "gpus.md")
 
 
 def substitute(code):
@@ -69,7 +73,7 @@ def runs(**phrases):
 
     def decorate(test):
         for argument, phrase in phrases.items():
-            test = pytest.mark.parametrize(argument, GUIDE.select(phrase))(test)
+            test = pytest.mark.parametrize(argument, GUIDES.select(phrase))(test)
         return pytest.mark.docs(pytest.mark.full(test))
 
     return decorate
@@ -138,7 +142,7 @@ def assert_trains(*lines, ranks=2):
 
 @pytest.mark.docs  # and in the default tier
 def test_every_block_has_a_test():
-    assert not GUIDE.untested, "select these blocks with @runs"
+    assert not GUIDES.untested, "select these blocks with @runs"
 
 
 # Precedes a script: prints each step's learning rate, and kills site b once, within an epoch.
@@ -178,7 +182,7 @@ def with_minimal_snippet(script):
     return setup + MINIMAL_SNIPPET.format(loop=loop) + save
 
 
-@pytest.mark.parametrize("script", GUIDE.select("for epoch in"))
+@pytest.mark.parametrize("script", GUIDES.select("for epoch in"))
 @pytest.mark.parametrize("adapt", [str, with_minimal_snippet], ids=["guide", "minimal"])
 def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monkeypatch):
     monkeypatch.setenv("TACIT_MIN_SITES", "2")
@@ -199,6 +203,40 @@ def test_an_epoch_loop_survives_a_restart(cluster, script, adapt, tmp_path, monk
         )
     first, second = (torch.load(site.directory / "saved.pt")["model"]["weight"] for site in sites)
     assert first.equal(second) and torch.allclose(first, torch.ones(1, 16), atol=0.02)
+
+
+class TestDdpGuide:
+    @staticmethod
+    def write_script(last_lines=""):
+        """Write a short version of the example, which ignores unknown arguments."""
+        code = EXAMPLE.read_text().replace("parse_args()", "parse_known_args()[0]")
+        code = code.replace("12_800", "640").replace("dist.destroy", f"{last_lines}dist.destroy")
+        pathlib.Path("train.py").write_text(code)
+
+    @runs(first="tacit launch --nnodes", other="--join INVITATION", code="all_reduce(validation")
+    def test_launch(self, first, other, code, tmp_path):
+        self.write_script(
+            f"validation_loss = torch.tensor(1.0 + dist.get_rank())\n{code}print(validation_loss)\n"
+        )
+        address = f"--master-addr 127.0.0.1 --master-port {free_port()}"
+        first = first.replace("launch", f"launch {address}")
+        with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
+            assert "tensor(1.5000)" in shell(other.replace("INVITATION", machine.invitation()))
+            assert "epoch 2" in machine.finish()
+
+    @runs(commands="plain_ddp.py")
+    def test_trial(self, commands):
+        os.symlink(ROOT / "examples", "examples")
+        assert re.search(r"tacit, 2 Mbit/s +15 ", shell(commands))
+
+    @runs(commands="-m tacit.run")
+    def test_torchrun(self, commands):
+        self.write_script()
+        secret, first = commands.replace("first.example.org", "127.0.0.1").split("\n", 1)
+        shell(secret)
+        with background(first.replace("--node-rank 0", "--node-rank 1")) as other:
+            assert "epoch 2" in shell(first)
+            assert other.wait(60) == 0
 
 
 class TestPyTorchGuide:
@@ -315,11 +353,19 @@ class TestPyTorchGuide:
         )
         for part in (GPT2LMHeadModel(config), ByT5Tokenizer()):
             # A directory takes precedence over the Hub.
-            part.save_pretrained("distilbert/distilgpt2")
+            part.save_pretrained("openai-community/gpt2")
         for name in ("train.txt", "valid.txt"):
             shutil.copy(__file__, name)
         os.symlink(ROOT / "examples", "examples")
-        assert "validation loss" in shell(commands)
+        assert "tacit, 200 Mbit/s" in shell(commands)
+        for run in ("ddp", "tacit"):
+            GPT2LMHeadModel.from_pretrained(f"run-{run}/model")
+
+    @runs(commands="classifier.py")
+    def test_two_sites_reach_the_documented_loss(self, commands):
+        os.symlink(ROOT / "examples", "examples")
+        alone, first, second = map(float, re.findall(r"test loss (\S+)", shell(commands)))
+        assert first == second and max(alone, first) < 0.15
 
     @runs(code="Trainer(")
     def test_trainer(self, code):

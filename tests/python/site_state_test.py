@@ -164,6 +164,19 @@ def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models):
         assert results == ranks * alone
 
 
+def test_waves_are_planned_again_only_for_a_new_format():
+    ranks = Ranks()
+    model = FlatView([torch.ones(1000)], ranks)
+    state = _sharded.ShardedState(model, ranks, on_device=False, row_moments=None)
+    with mock.patch.object(_sharded, "plan_waves", wraps=_sharded.plan_waves) as plan:
+        for layout in 3 * [Format(3)] + 3 * [Format(83)]:
+            term = Term(model.span, 1, layout, torch.zeros(layout.bytes(1000), dtype=torch.uint8))
+            update = Update([term], [], 1, 1, 0, 0, 0, [], range(0))
+            state.run(PassKind.SEND, update, model)
+            state.run(PassKind.APPLY, update, model)
+    assert plan.call_count == 2
+
+
 def count_collectives_of_llama_7b(group_size):
     """Return the bytes of each transfer of rank 0 in a round of four sites, and their limit."""
     from torch.distributed.tensor import DTensor, Shard

@@ -21,21 +21,13 @@ from .._device._update import Matrix, Piece, Update
 from .._replica._checksums import model_checksum
 from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
 from .._replica._ranks import Ranks
+from .._replica._waves import Wave, plan_waves
 from ._ownership import Ownership
 
-_MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
 
-
-class _Split(NamedTuple):
-    """A piece of the model, of which its owner holds the first elements alone."""
-
-    span: range
-    local: range
-    remote: range
-
-
-# The pieces on which the ranks work at the same time, by rank.
-_Wave = tuple[list[_Split], ...]
+class _Plan(NamedTuple):
+    inputs: object  # all that the waves depend on
+    waves: list[Wave]
 
 
 class ShardedState:
@@ -69,6 +61,7 @@ class ShardedState:
         self._span = model.span
         self._unaligned = Ownership.of(model, ranks.size)
         self._ownership = self._unaligned
+        self._plans: dict[bool, _Plan] = {}  # by whether the pass encodes a message
         # A segment later grows to the end of a block.
         self._held = [
             model.span[owned.start : owned.stop + MAX_BLOCK_SIZE]
@@ -82,8 +75,8 @@ class ShardedState:
         self._is_intact = True
         with self._passing():
             for wave in self._waves(model, []):
-                for split, values in self._read_wave(model, wave):
-                    self._part(self._shared, split.span).copy_(values)
+                for span, values in zip(wave.spans, wave.read(model, self._device)):
+                    self._part(self._shared, span).copy_(values)
 
     def run(self, kind: PassKind, update: Update, model: FlatView) -> torch.Tensor | None:
         """Run a pass. If it measures anything, return its squared norm followed by its samples."""
@@ -224,8 +217,8 @@ class ShardedState:
     ) -> None:
         """Let a function change each piece of the model on its owner."""
 
-        def update(split: _Split, values: torch.Tensor) -> torch.Tensor:
-            piece = Piece(split.span, values, *self._state_of(split.span))
+        def update(span: range, values: torch.Tensor) -> torch.Tensor:
+            piece = Piece(span, values, *self._state_of(span))
             try:
                 function(piece)
             except BaseException:
@@ -235,52 +228,24 @@ class ShardedState:
             return values
 
         for wave in self._waves(model, message):
-            self._write_wave(model, wave, itertools.starmap(update, self._read_wave(model, wave)))
+            wave.write(model, map(update, wave.spans, wave.read(model, self._device)))
         self._written = model
 
     def _write_shared(self, model: FlatView) -> None:
         for wave in self._waves(model, []):
-            shared = (self._part(self._shared, split.span) for split in wave[self._ranks.rank])
-            self._write_wave(model, wave, shared)
+            wave.write(model, (self._part(self._shared, span) for span in wave.spans))
 
-    def _waves(self, model: FlatView, message: list[Term]) -> Iterator[_Wave]:
-        """Cut the segments into pieces of whole blocks, and group them to bound the temporaries."""
-        size = self._piece - (self._piece % message[0].layout.block_size if message else 0)
-        limit = max(self._piece, len(self._span) // self._ranks.size // _MAX_WAVES)
-        splits: list[list[_Split]] = [[] for _ in range(self._ranks.size)]
-        for whole in [term.span for term in message] or [self._span]:
-            for owned, owner in self._ownership.segments(whole):
-                for span in pieces(owned, size):
-                    local = model.exclusive_prefix(span, owner)
-                    splits[owner].append(_Split(span, local, span[len(local) :]))
-        return itertools.zip_longest(*(_batches(own, limit) for own in splits), fillvalue=[])
-
-    def _read_wave(self, model: FlatView, wave: _Wave) -> Iterator[tuple[_Split, torch.Tensor]]:
-        """Exchange a wave's remote elements, and return this rank's pieces, to be read lazily."""
-        received: dict[range, torch.Tensor] = {}
-        for owner, spans in _remote_spans(wave):
-            if (values := model.gather(spans, owner)) is not None:
-                received = dict(zip(spans, values.split_with_sizes(list(map(len, spans)))))
-
-        def read(split: _Split) -> tuple[_Split, torch.Tensor]:
-            parts = [model.read(split.local)] if split.local else []
-            parts += [received[split.remote]] if split.remote else []
-            return split, concatenate([one.to(self._device) for one in parts])
-
-        return map(read, wave[self._ranks.rank])
-
-    def _write_wave(self, model: FlatView, wave: _Wave, results: Iterable[torch.Tensor]) -> None:
-        """Store the new values of this rank's pieces, and exchange the remote elements."""
-        remote = []
-        for split, values in zip(wave[self._ranks.rank], results):
-            if not split.local:
-                remote.append(values)
-                continue
-            model.write(split.local, values[: len(split.local)])
-            if split.remote:
-                remote.append(values[len(split.local) :].clone())  # a view would keep the piece
-        for owner, spans in _remote_spans(wave):
-            model.scatter(spans, owner, concatenate(remote) if owner == self._ranks.rank else None)
+    def _waves(self, model: FlatView, message: list[Term]) -> list[Wave]:
+        """Return the waves of a pass. They are reused, because planning visits every shard."""
+        spans = [term.span for term in message] or [self._span]
+        block_size = message[0].layout.block_size if message else 1
+        inputs = model.exclusive, self._ownership, spans, block_size
+        plan = self._plans.get(bool(message))
+        if plan is None or plan.inputs != inputs:
+            segments = (one for span in spans for one in self._ownership.segments(span))
+            plan = _Plan(inputs, plan_waves(model, self._ranks, segments, self._piece, block_size))
+            self._plans[bool(message)] = plan
+        return plan.waves
 
     # Transfers between the ranks' hosts.
 
@@ -380,26 +345,6 @@ class ShardedState:
         ):
             yield
         self._is_intact = was_intact
-
-
-def _batches(splits: list[_Split], limit: int) -> Iterator[list[_Split]]:
-    """Yield consecutive pieces with at most `limit` remote elements."""
-    batch: list[_Split] = []
-    size = 0
-    for split in splits:
-        if size + len(split.remote) > limit:
-            yield batch
-            batch = []
-            size = 0
-        batch.append(split)
-        size += len(split.remote)
-    yield batch
-
-
-def _remote_spans(wave: _Wave) -> Iterator[tuple[int, list[range]]]:
-    for owner, splits in enumerate(wave):
-        if spans := [split.remote for split in splits if split.remote]:
-            yield owner, spans
 
 
 def _unpack(packed: torch.Tensor, vectors: list[torch.Tensor]) -> None:

@@ -1,0 +1,92 @@
+"""Gives each rank its pieces of a `FlatView`, with few collectives and bounded temporaries."""
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+
+from ._flat import FlatView, Segment, concatenate, pieces
+from ._ranks import Ranks
+
+_MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
+
+
+class _Split(NamedTuple):
+    """A piece of the model, of which its owner holds the first elements alone."""
+
+    span: range
+    local: range
+    remote: range
+
+
+class Wave:
+    """The pieces on which the ranks work at the same time. The methods are collective.
+
+    It is valid for any view with the same `exclusive` ranges.
+
+    Attributes:
+        spans: This rank's pieces.
+    """
+
+    def __init__(self, splits_by_rank: Sequence[list[_Split]], rank: int) -> None:
+        self._rank = rank
+        self._own = splits_by_rank[rank]
+        remote = ([one.remote for one in splits if one.remote] for splits in splits_by_rank)
+        self._remote = {owner: spans for owner, spans in enumerate(remote) if spans}
+        self.spans = [split.span for split in self._own]
+
+    def read(self, model: FlatView, device: torch.device) -> Iterator[torch.Tensor]:
+        """Exchange the remote elements, and return this rank's pieces, to be read lazily."""
+        received: dict[range, torch.Tensor] = {}
+        for owner, spans in self._remote.items():
+            if (values := model.gather(spans, owner)) is not None:
+                received = dict(zip(spans, values.split_with_sizes(list(map(len, spans)))))
+
+        def read(split: _Split) -> torch.Tensor:
+            parts = [model.read(split.local)] if split.local else []
+            parts += [received[split.remote]] if split.remote else []
+            return concatenate([one.to(device) for one in parts])
+
+        return map(read, self._own)
+
+    def write(self, model: FlatView, results: Iterable[torch.Tensor]) -> None:
+        """Store the new values of this rank's pieces, and exchange the remote elements."""
+        remote = []
+        for split, values in zip(self._own, results):
+            if not split.local:
+                remote.append(values)
+                continue
+            model.write(split.local, values[: len(split.local)])
+            if split.remote:
+                remote.append(values[len(split.local) :].clone())  # a view would keep the piece
+        for owner, spans in self._remote.items():
+            model.scatter(spans, owner, concatenate(remote) if owner == self._rank else None)
+
+
+def plan_waves(
+    model: FlatView, ranks: Ranks, segments: Iterable[Segment], max_piece: int, block_size: int
+) -> list[Wave]:
+    """Cut segments into pieces of whole blocks, and group them. Does not communicate."""
+    splits: list[list[_Split]] = [[] for _ in range(ranks.size)]
+    for owned, owner in segments:
+        for span in pieces(owned, max_piece - max_piece % block_size):
+            local = model.exclusive_prefix(span, owner)
+            splits[owner].append(_Split(span, local, span[len(local) :]))
+    limit = max(max_piece, len(model.span) // ranks.size // _MAX_WAVES)
+    batches = (_batches(own, limit) for own in splits)
+    return [Wave(one, ranks.rank) for one in itertools.zip_longest(*batches, fillvalue=[])]
+
+
+def _batches(splits: list[_Split], limit: int) -> Iterator[list[_Split]]:
+    """Yield consecutive pieces with at most `limit` remote elements."""
+    batch: list[_Split] = []
+    size = 0
+    for split in splits:
+        if size + len(split.remote) > limit:
+            yield batch
+            batch = []
+            size = 0
+        batch.append(split)
+        size += len(split.remote)
+    yield batch

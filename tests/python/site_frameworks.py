@@ -166,7 +166,23 @@ def resume_trainer(directory, **options):
         assert seen == list(range(80)), "a larger batch must keep the checkpoint's step"
     with pytest.raises(tacit.ConfigError, match="resumes at step 50, but the job is at step 25"):
         train([SiteCallback(state={"samples": 100}, **options)], f"{directory}/checkpoint-50")
+    train([SiteCallback(**options)], max_steps=2)  # the failed site has released its port
     return result
+
+
+def prepare_after_error(directory, **options):
+    from accelerate import Accelerator
+
+    from tacit.integrations.accelerate import prepare_site
+
+    accelerator = Accelerator(cpu=True)
+    model = torch.nn.Linear(1, 1)
+    loader = torch.utils.data.DataLoader(range(16), 4)
+    prepared = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    with pytest.raises(tacit.ConfigError, match="must divide the micro-batch"):
+        prepare_site(accelerator, *prepared, part_multiple=3, **options)
+    with prepare_site(accelerator, *prepared, **options) as site:
+        return site.sites
 
 
 def train_with_lightning(directory, terminated_at=None, **options):

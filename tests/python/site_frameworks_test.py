@@ -184,6 +184,11 @@ def test_a_lightning_site_handles_sigterm_like_any_other(cluster):
     assert "has received SIGTERM, and leaves the job" in site.output
 
 
+def test_accelerate_can_prepare_a_site_again_after_an_error(cluster):
+    site = cluster.add("a", program="site_frameworks.prepare_after_error")
+    assert cluster.results([site]) == [["a"]]
+
+
 def test_accelerate_saves_from_the_main_process_alone(cluster):
     sites = [
         cluster.add(name, ranks=2, program="site_frameworks.save_with_accelerate", min_sites=2)

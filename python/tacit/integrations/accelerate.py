@@ -95,9 +95,10 @@ def prepare_site(
         and hasattr(loader, "end_of_dataloader")
     )
     framework = Framework(accelerator.gradient_accumulation_steps, selects_micro_batches=skips)
-    shard_or_warn(site, loader, framework)
-    if skips and site._data.selection:
-        _DividedSteps(accelerator, site, loader, site._data.selection)
+    with site._communicating():
+        shard_or_warn(site, loader, framework)
+        if skips and site._data.selection:
+            _DividedSteps(accelerator, site, loader, site._data.selection)
     save_state = accelerator.save_state
 
     # A hook cannot replace the weights: FSDP saves them before any hook runs, and other hooks may

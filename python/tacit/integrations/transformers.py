@@ -103,18 +103,19 @@ class SiteCallback(TrainerCallback, ExportableState):
         self.site = site_saved_with_optimizer(
             objects["model"], objects["optimizer"], **options | self._options
         )
-        if self.site._uses_loss:
-            self.site._hooks.append(
-                uncopied(objects["model"].register_forward_hook(self._report_loss))
-            )
-        trainer, loader = _calling_trainer(), objects["train_dataloader"]
-        self.site._hooks.append(Wrapper(trainer, "log", self._log))
-        shard_or_warn(self.site, loader, _framework(args))
-        if follows_job(self.site):
-            selection = self.site._data.selection or Selection()
-            self._steps = _DividedSteps(trainer, self.site, selection, loader)
-        else:
-            check_step_counter(self.site, state.global_step)
+        with self.site._communicating():
+            if self.site._uses_loss:
+                self.site._hooks.append(
+                    uncopied(objects["model"].register_forward_hook(self._report_loss))
+                )
+            trainer, loader = _calling_trainer(), objects["train_dataloader"]
+            self.site._hooks.append(Wrapper(trainer, "log", self._log))
+            shard_or_warn(self.site, loader, _framework(args))
+            if follows_job(self.site):
+                selection = self.site._data.selection or Selection()
+                self._steps = _DividedSteps(trainer, self.site, selection, loader)
+            else:
+                check_step_counter(self.site, state.global_step)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..._errors import ConfigError
-from .._replica._masters import optimized_parameters
+from .._sites._launch import without_gradients
 from ._group import CrossSiteGroup
 from ._training import Training
 
@@ -222,17 +222,10 @@ def _follow_optimizers(training: Training) -> None:
     def _(
         original: _Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        if not (
-            training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values())
-        ):
-            return original(scaler, optimizer, state, *args, **kwargs)
-        gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
-        for parameter in gradients:
-            parameter.grad = None
-        result = optimizer.step(*args, **kwargs)
-        for parameter, gradient in gradients.items():
-            parameter.grad = gradient
-        return result
+        if training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values()):
+            with without_gradients(optimizer):
+                return optimizer.step(*args, **kwargs)
+        return original(scaler, optimizer, state, *args, **kwargs)
 
     @_wraps(ReduceLROnPlateau, "step")
     def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:

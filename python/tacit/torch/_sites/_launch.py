@@ -1,11 +1,12 @@
 """Finds the ranks of a site, and makes all sites count the same steps."""
 
+import contextlib
 import os
 import socket
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -97,11 +98,11 @@ class EmptySteps:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], reads_gradients: bool) -> None:
         self._optimizers = optimizers
         self._reads_gradients = reads_gradients
-        self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
+        self._overflow = contextlib.ExitStack()  # open until the end of such a step
         # A fused optimizer is always stepped, but it would ignore the other sites' gradients too.
         self._hooks = [one.register_step_pre_hook(self._clear_overflow) for one in optimizers]
         self._hooks += [
-            one.register_step_post_hook(once_per_step(self._restore_gradients))
+            one.register_step_post_hook(once_per_step(lambda *_: self._overflow.close()))
             for one in optimizers
         ]
         self._active.append(self)
@@ -120,7 +121,7 @@ class EmptySteps:
             if optimizer in steps._optimizers:
                 steps._check_scaling()
                 if any(state["found_inf_per_device"].values()):
-                    steps._hide_gradients(optimizer)
+                    steps._overflow.enter_context(without_gradients(optimizer))
                 return optimizer.step(*args, **kwargs)
         return _step_if_finite(scaler, optimizer, state, *args, **kwargs)
 
@@ -137,16 +138,18 @@ class EmptySteps:
         self._check_scaling()
         if optimizer.found_inf:
             optimizer.found_inf = torch.zeros_like(optimizer.found_inf)
-            self._hide_gradients(optimizer)
+            self._overflow.enter_context(without_gradients(optimizer))
 
-    def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        for parameter in optimized_parameters(optimizer):
-            self._hidden[parameter] = parameter.grad
-            parameter.grad = None
 
-    def _restore_gradients(self, *_: object) -> None:
-        for parameter in list(self._hidden):
-            parameter.grad = self._hidden.pop(parameter)
+@contextlib.contextmanager
+def without_gradients(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Hide an optimizer's gradients, and restore them unless the block raises."""
+    gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
+    for parameter in gradients:
+        parameter.grad = None
+    yield
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
 
 
 def once_per_step(hook: Callable[..., Any]) -> Any:

@@ -113,6 +113,8 @@ def test_a_lost_site_is_reported_in_plain_words(cluster):
         ("port", 4711),
         ("advertise", "a"),
         ("batch", "grow"),
+        ("batch", "keep-micro-batch"),
+        ("part_multiple", 2),
         ("min_sites", 2),
         ("stall_timeout_s", 5),
         ("timeout_s", 5),
@@ -121,6 +123,13 @@ def test_a_lost_site_is_reported_in_plain_words(cluster):
 def test_an_option_that_a_backend_ignores_is_an_error(name, value):
     with pytest.raises(tacit.ConfigError, match=f"^{name}=.* has no effect"):
         make_site(backend="tcp(timeout_s=9)", **{name: value})
+
+
+@pytest.mark.parametrize("batch", ["grow", "keep-micro-batch"])
+def test_part_multiple_is_an_error_if_no_micro_batch_is_split(batch, monkeypatch):
+    monkeypatch.setenv("TACIT_PART_MULTIPLE", "2")
+    with pytest.raises(tacit.ConfigError, match=r"=2 \(TACIT_PART_MULTIPLE\) has no effect"):
+        make_site(batch=batch)
 
 
 def expect_no_effect(**options):

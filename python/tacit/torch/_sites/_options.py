@@ -21,8 +21,9 @@ _VARIABLES = {
     "decision_log": "TACIT_DECISION_LOG",
     "replay": "TACIT_REPLAY",
     "min_sites": "TACIT_MIN_SITES",
+    "part_multiple": "TACIT_PART_MULTIPLE",
 }
-_INTEGER_VARIABLES = {"min_sites": "TACIT_MIN_SITES", "part_multiple": "TACIT_PART_MULTIPLE"}
+_INTEGERS = {"min_sites", "part_multiple"}
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -111,6 +112,8 @@ class Options:
                 "`batch` or TACIT_BATCH must be one of divide, keep-micro-batch, grow, got "
                 f"{self.batch!r}"
             )
+        if self.batch != "divide":
+            reject_options(self, ["part_multiple"], f"batch={self.batch!r} splits no micro-batch")
         if self.state_location not in (None, "host", "device"):
             raise ConfigError(
                 f"state_location must be 'host' or 'device', got {self.state_location!r}"
@@ -139,8 +142,7 @@ def check_backend_options(options: Options) -> None:
     backend = f"the backend {options.backend}" if options.backend else "this launch's backend"
     unused = ["join", "name", "job_name", "advertise"]
     reject_options(options, unused, f"{backend} makes each process of one launch a site")
-    if options.batch == "grow":
-        reject_options(options, ["batch"], "the sites of one launch keep the script's steps")
+    reject_options(options, ["batch", "part_multiple"], f"with {backend}, ranks keep their batches")
     if options.state_location == "device":
         reject_options(options, ["state_location"], f"{backend} keeps its state on the host")
     reject_options(
@@ -163,11 +165,10 @@ def parse_options(arguments: Mapping[str, Any]) -> Options:
     defaults: dict[str, Any] = {
         key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ
     }
-    for key, name in _INTEGER_VARIABLES.items():
-        if name in os.environ:
-            if not os.environ[name].isdigit():
-                raise ConfigError(f"{name} must be a number, got {os.environ[name]!r}")
-            defaults[key] = int(os.environ[name])
+    for key in _INTEGERS & defaults.keys():
+        if not defaults[key].isdigit():
+            raise ConfigError(f"{_VARIABLES[key]} must be a number, got {defaults[key]!r}")
+        defaults[key] = int(defaults[key])
     return Options(
         **defaults | {key: value for key, value in arguments.items() if value is not None}
     )

@@ -285,6 +285,32 @@ def test_unequal_sites_miss_no_evaluation_and_select_one_model_despite_a_restart
 
 
 @pytest.mark.full
+def train_until_second_leaves(directory, **options):
+    """Site b takes the first 60 of 180 steps."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    is_second = directory.endswith("b")
+    with tacit.torch.Site(model, optimizer, batch_size=4, batch="grow", **options) as site:
+        while len(site.sites) < 2:
+            time.sleep(0.2)
+            optimizer.step()
+        for _ in range(60 if is_second else 180):
+            time.sleep(0.05 if len(site.sites) > 1 else 0)
+            optimizer.step()
+        if is_second:
+            site.close()
+        return site.stats()
+
+
+def test_the_summary_includes_a_site_that_has_left(cluster):
+    program = "site_division_test.train_until_second_leaves"
+    sites = [cluster.add(name, program=program) for name in "ab"]
+    stats, _ = cluster.results(sites)
+    assert stats["sites"] == 1
+    assert 0 < stats["share/b"] < 0.3
+    assert f"b: {stats['share/b']:.0%})" in sites[0].output
+
+
 def test_a_stalled_site_is_replaced_and_then_skips_ahead(cluster):
     sites = [
         cluster.add(

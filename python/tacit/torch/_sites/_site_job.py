@@ -171,7 +171,7 @@ class SiteJob(Job):
                 "without it. If it has resumed from a checkpoint, save site.state_dict() with that "
                 "and pass it as `state`, so that it skips no epoch twice"
             )
-        if self._script.ranks.rank == 0 and self._reports.own.steps and len(self._names) > 1:
+        if self._reports.own.steps and len(self._monitor.status.sites) > 1:
             for line in summarize(stats):
                 inform(line)
 

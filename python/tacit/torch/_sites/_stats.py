@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 
 from ._batches import Portion
-from ._status import Report, Status
+from ._status import Peer, Report, Status
 
 _TIMED_STEPS = 9
 
@@ -46,12 +46,14 @@ class Statistics:
     def collect(self, status: Status) -> dict[str, float]:
         """Return `Site.stats`."""
         own = status.own
-        reports = {site.name: site.report for site in status.others} | {own.name: self._report}
+        # A site that has returned with another rank is listed twice, and its present entry counts.
+        sites = {site.name: site for site in (*status.sites, *status.others)}
+        sites[own.name] = own._replace(report=self._report)
         elapsed_s = self._report.elapsed_s or 1
         speed = self._job_samples / elapsed_s
-        site_speed = max(report.samples_per_s for report in reports.values())
+        site_speed = max(site.report.samples_per_s for site in sites.values())
         stats = {
-            "sites": len(reports),
+            "sites": 1 + len(status.others),
             "samples_per_s": speed,
             "site_samples_per_s": site_speed,
             "waiting": self._report.waited_s / elapsed_s,
@@ -61,8 +63,7 @@ class Statistics:
             "control_mb": own.control_bytes / 1e6,
             "header_mb": own.header_bytes / 1e6,
         }
-        # The other sites' reports are some steps old.
-        parts = {name: one.samples / one.steps for name, one in reports.items() if one.steps}
+        parts = {name: self._samples_of(site) for name, site in sites.items() if site.report.steps}
         stats |= {f"share/{name}": parts[name] / sum(parts.values()) for name in sorted(parts)}
         if self.plan.get("bits") and site_speed:
             # This is the same estimate as in `tacit plan`.
@@ -71,6 +72,12 @@ class Statistics:
             stats["bits_per_parameter"] = self.plan["bits"]
             stats["estimated_speedup"] = speed / site_speed / sample_ratio
         return stats
+
+    def _samples_of(self, site: Peer) -> float:
+        """Return a site's samples so far. A member's report may be some steps old."""
+        report = site.report
+        later_steps = max(0, self._report.step - report.step) if site.is_member else 0
+        return report.samples * (1 + later_steps / report.steps)
 
 
 def summarize(stats: Mapping[str, float]) -> list[str]:

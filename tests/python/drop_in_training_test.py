@@ -329,6 +329,25 @@ def test_loaded_weights_replace_the_shared_model():
     assert drop_in.run(return_to_checkpoint, settings=SLOW) == [True, True]
 
 
+def reload_first_rank(loading_ranks):
+    """Load rank 0's current weights. That rank cannot see whether the other does so too."""
+    model = DistributedDataParallel(make_model())
+    train(model, make_optimizer(model), range(3))
+    saved = [model.state_dict(), values_of(model)]
+    dist.broadcast_object_list(saved)
+    if dist.get_rank() in loading_ranks:
+        model.load_state_dict(saved[0])
+    train(model, torch.optim.SGD(model.parameters(), 0), range(5))
+    return values_of(model) == saved[1]
+
+
+def test_all_ranks_must_load_the_current_weights_of_rank_0():
+    settings = {"method": 'schedule = "every(4)"'}
+    assert drop_in.run(reload_first_rank, settings=settings, loading_ranks=[0, 1]) == [True, True]
+    for rank in drop_in.attempt(reload_first_rank, settings=settings, loading_ranks=[0]):
+        assert "after load_state_dict" in rank["error"]
+
+
 def speed_up(corrupts):
     """Take steps that are at first much longer than an all-reduce, and then much shorter."""
     model = DistributedDataParallel(wide_model())

@@ -149,17 +149,38 @@ class ScatteringSites(Sites):
         return arrived
 
 
-def test_a_reduce_scatter_follows_the_reference(tmp_path):
-    plans = tmp_path / "run.jsonl"
-    plan = {"type": "period", "step": 0, "to": 2, "bits": 3, "scatters": True, "overlaps": True}
+def train_with_plan(directory, ranks, **flags):
+    plans = directory / "run.jsonl"
+    plan = {"type": "period", "step": 0, "to": 2, "bits": 3, **flags}
     plans.write_text(json.dumps(plan))
-    results = job.run(
+    return job.run(
         "update_rule_test.train",
-        3,
+        ranks,
         optimizer_name="momentum",
         method={"schedule": f'auto(replay="{plans}")'},
         steps=2 * ROUNDS,
-        batch_sizes=[8, 8, 8],
+        batch_sizes=ranks * [8],
         backend="tcp",
     )
+
+
+def test_a_reduce_scatter_follows_the_reference(tmp_path):
+    results = train_with_plan(tmp_path, ranks=3, scatters=True, overlaps=True)
     assert_follows(ScatteringSites(period=2), results, slice(0, None, 2))
+
+
+class BlockingSites(Sites):
+    """Two sites that apply the mean at once, and continue from the shared model."""
+
+    def __init__(self, period):
+        compress = functools.partial(sparse, group_size=1)
+        super().__init__(torch.zeros(SIZE), torch.ones(2) / 2, period, 1, compress)
+
+    def round(self, x):
+        super().round(x)
+        return (self.a + self.mean(self.q)).expand_as(x)
+
+
+def test_blocking_rounds_follow_the_reference(tmp_path):
+    results = train_with_plan(tmp_path, ranks=2, scatters=False, overlaps=False)
+    assert_follows(BlockingSites(period=2), results, slice(0, None, 2))

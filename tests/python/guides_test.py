@@ -48,12 +48,13 @@ class Guides:
         self.untested = dict(self.blocks)
 
     def select(self, phrase):
-        """Return the blocks that contain a phrase, as test parameters."""
+        """Return the distinct blocks that contain a phrase, as test parameters."""
         places = [place for place, code in self.blocks.items() if phrase in code]
         assert places, f"no block contains {phrase!r}"
         for place in places:
             self.untested.pop(place, None)
-        return [pytest.param(substitute(self.blocks[place]), id=place) for place in places]
+        distinct = {self.blocks[place]: place for place in places}
+        return [pytest.param(substitute(code), id=place) for code, place in distinct.items()]
 
 
 GUIDES = Guides("pytorch.md", "ddp.md", "gpus.md")
@@ -229,11 +230,10 @@ class TestDdpGuide:
         os.symlink(ROOT / "examples", "examples")
         assert re.search(r"tacit, 2 Mbit/s +15 ", shell(commands))
 
-    @runs(commands="-m tacit.run")
-    def test_torchrun(self, commands):
+    @runs(secret="openssl", command="-m tacit.run")
+    def test_torchrun(self, secret, command):
         self.write_script()
-        secret, first = commands.replace("first.example.org", "127.0.0.1").split("\n", 1)
-        shell(secret)
+        first = shell(f"{secret}export -p") + command.replace("first.example.org", "127.0.0.1")
         with background(first.replace("--node-rank 0", "--node-rank 1")) as other:
             assert "epoch 2" in shell(first)
             assert other.wait(60) == 0

@@ -318,7 +318,7 @@ def test_earlier_work_on_the_device_does_not_lengthen_the_period(cluster, is_rep
 
 
 def trace_steps(directory, device, **options):
-    """Return the waits for the device, the encoded pieces and the pickles in some steps."""
+    """Return a letter for each wait, encoding, read and pickle: at the start, then by step."""
 
     def trace(owner, name, letter, condition=lambda *_: True):
         def traced(*arguments):
@@ -344,13 +344,14 @@ def trace_steps(directory, device, **options):
         for _ in range(60):
             steps.append("")
             optimizer.step()
-        assert "r" not in steps[0], "sites with equal models have copied them to compare them"
-        return steps[20:]
+        return steps.copy()
 
 
 def trace_first_site(cluster, device, schedule):
     options = {"program": "device_test.trace_steps", "device": device, "schedule": schedule}
-    return cluster.results([cluster.add(name, 2, **options) for name in "ab"], 120)[0]
+    first, second = cluster.results([cluster.add(name, 2, **options) for name in "ab"], 120)
+    assert "r" not in second[0], "a site with the job's model has copied it to the host to join"
+    return first[20:]
 
 
 def test_a_round_waits_for_the_device_only_after_it_has_encoded(cluster, strict):

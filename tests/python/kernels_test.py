@@ -282,5 +282,5 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             model.serve(functools.partial(_PassStorage(model).run_pass, ctypes.pointer(request)))
     print(device.counts, launch.call_count)
     assert size > 124e6 and launch.call_count > 0
-    assert 0 < device.counts["launches"] <= 500 - launch.call_count
+    assert 0 < device.counts["launches"] <= 300 - launch.call_count
     assert device.counts["downloads"] == 1

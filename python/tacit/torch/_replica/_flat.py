@@ -59,10 +59,10 @@ class _Shard:
             elif index > 0:
                 self.is_first_copy = False
 
-    def is_plain_on(self, device: object) -> bool:
-        """Return whether this is a whole, contiguous float32 tensor on that device."""
+    def is_plain(self, device: torch.device, dtype: torch.dtype) -> bool:
+        """Return whether this is a whole, contiguous tensor of that device and type."""
         is_flat = not self.is_distributed and self.local.is_contiguous()
-        return is_flat and self.local.dtype == torch.float32 and self.local.device == device
+        return is_flat and self.local.dtype == dtype and self.local.device == device
 
     def copy(self, span: range, values: torch.Tensor, *, stores: bool) -> None:
         """Copy the elements of `span` that this rank holds to `values`, or from them."""
@@ -208,11 +208,11 @@ class FlatView:
     def read(self, span: range) -> torch.Tensor:
         """Return elements that this rank holds: as an alias if possible, or else as a copy."""
         shards = list(self._overlapping(span))
-        if len(shards) == 1 and shards[0].is_plain_on(self.device):
+        if len(shards) == 1 and shards[0].is_plain(self.device, torch.float32):
             return part(shards[0].local.view(-1), shards[0].span, span)
-        values = torch.empty(len(span), dtype=torch.float32, device=self.device)
         if slices := self._slices_of(span):
-            return torch.cat(slices.tensors, out=values)
+            return torch.cat(slices.tensors, out=slices.tensors[0].new_empty(len(span))).float()
+        values = torch.empty(len(span), dtype=torch.float32, device=self.device)
         for shard in shards:
             shard.copy(span, values, stores=False)
         return values
@@ -220,6 +220,7 @@ class FlatView:
     def write(self, span: range, values: torch.Tensor) -> None:
         """Store those of the elements that this rank holds. Writing back an alias costs nothing."""
         if values.device == self.device and (slices := self._slices_of(span)):
+            values = values.to(slices.tensors[0].dtype)
             torch._foreach_copy_(slices.tensors, values.split_with_sizes(slices.sizes))
             return
         for shard in self._overlapping(span):
@@ -252,7 +253,9 @@ class FlatView:
             self._slices.clear()
         shards = list(self._overlapping(span))
         slices = None
-        if len(shards) > 1 and all(shard.is_plain_on(self.device) for shard in shards):
+        if len(shards) > 1 and all(
+            one.is_plain(self.device, shards[0].local.dtype) for one in shards
+        ):
             tensors = [
                 part(one.local.view(-1), one.span, overlap(span, one.span)) for one in shards
             ]

@@ -656,3 +656,15 @@ def test_a_joining_site_waits_for_the_only_source_to_return_from_a_preemption(cl
     first.start()
     cluster.await_training(first, second)
     cluster.finish(first, second)
+
+
+def test_a_site_closes_the_connections_of_status_queries(cluster):
+    def count_sockets():
+        descriptors = pathlib.Path(f"/proc/{site.pids[0]}/fd").iterdir()
+        return sum(path.is_socket() for path in descriptors)
+
+    site = cluster.add("a")
+    cluster.await_training(site)
+    before = count_sockets()
+    status_at(site)
+    wait_until(lambda: count_sockets() == before, 30)

@@ -491,6 +491,7 @@ void SiteRendezvous::on_contact(const Hello& other, const Endpoint& dialed) {
 void SiteRendezvous::tick() {
   constexpr double tick_s = 0.25, recent_s = 2.5;
   timer_ = loop_.after(tick_s, [this] { tick(); });
+  status_clients_.remove_if([](const ControlChannel& client) { return !client.is_open(); });
   if (members_.failure()) return;
   const bool is_starting = members_.started_generation().number != members_.generation().number;
   for (int rank = 0; rank < max_sites; ++rank) {

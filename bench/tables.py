@@ -11,12 +11,12 @@ import sys
 from harness import ROOT
 
 PAGE = ROOT / "docs/results/benchmarks.md"
-TABLE = re.compile(r"^<!-- (scripts/bench .*) -->\n\n(?:\|.*\n)*", re.MULTILINE)
+TABLE = re.compile(r"^<!-- (scripts/bench .*) -->\n\n(?:\|.*\n)*\n?", re.MULTILINE)
 
 
 def regenerate(match):
     table = subprocess.check_output(match[1].split(), cwd=ROOT, text=True)
-    return f"<!-- {match[1]} -->\n\n{table.strip()}\n"
+    return f"<!-- {match[1]} -->\n\n{table.strip()}\n\n"
 
 
 def main():

@@ -318,7 +318,7 @@ def test_earlier_work_on_the_device_does_not_lengthen_the_period(cluster, is_rep
 
 
 def trace_steps(directory, device, **options):
-    """Return a letter for each wait, encoding, read and pickle: at the start, then by step."""
+    """Return a letter for each wait, encoding, read, move and pickle: at the start and by step."""
 
     def trace(owner, name, letter, condition=lambda *_: True):
         def traced(*arguments):
@@ -338,6 +338,7 @@ def trace_steps(directory, device, **options):
     trace(strict_device._Stream, "run_until", "w")
     trace(TensorKernels, "encode", "e")
     trace(ShardedState, "read", "r")
+    trace(ShardedState, "_change_ownership", "m", lambda state, new: new != state._ownership)
     trace(Leader, "_broadcast", "p", lambda _, data: bool(data))
     method = tacit.Recipe("auto", schedule=options.pop("schedule"))
     with tacit.torch.Site(model, optimizer, method, batch_size=1, min_sites=2, **options):
@@ -355,9 +356,9 @@ def trace_first_site(cluster, device, schedule):
 
 
 def test_a_round_waits_for_the_device_only_after_it_has_encoded(cluster, strict):
-    rounds = [
-        step for step in trace_first_site(cluster, strict, "auto(max_period=4)") if "e" in step
-    ]
+    steps = trace_first_site(cluster, strict, "auto(max_period=4)")
+    # A new format of the messages moves some state between the ranks, through their hosts.
+    rounds = [step for step in steps if "e" in step and "m" not in step]
     assert rounds
     assert not any("w" in step[: step.rindex("e")] for step in rounds), rounds
 

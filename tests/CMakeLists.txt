@@ -64,7 +64,7 @@ if(TACIT_SANITIZE STREQUAL "address,undefined")
   foreach(index RANGE 1 ${processes})
     math(EXPR shard "${index} - 1")
     add_test(NAME Tests.${index}of${processes} COMMAND tacit_tests --gtest_filter=-${slow_tests})
-    set_tests_properties(Tests.${index}of${processes} PROPERTIES
+    set_tests_properties(Tests.${index}of${processes} PROPERTIES TIMEOUT 1800
       ENVIRONMENT "GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
   endforeach()
 else()

@@ -26,6 +26,7 @@ jobs:
       - run: apt-get update && apt-get install -y ca-certificates git
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
+      - run: scripts/quickstart
       - run: scripts/test
 
   build:

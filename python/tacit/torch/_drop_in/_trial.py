@@ -163,6 +163,7 @@ def _environment(node: int, arguments: argparse.Namespace) -> dict[str, str]:
     threads = max(1, len(os.sched_getaffinity(0)) // (arguments.nnodes * ranks))
     variables = {"OMP_NUM_THREADS": str(threads), **os.environ}
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+    variables.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
     if name := _VISIBLE_DEVICES.get(_streams.default_device().type):
         gpus = variables.get(name, ",".join(map(str, range(_count_gpus())))).split(",")
         variables[name] = ",".join(gpus[node * ranks :][:ranks])

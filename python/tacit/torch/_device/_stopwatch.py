@@ -56,6 +56,16 @@ class Stopwatch:
         own_s: float = self._began.elapsed_time(ended) / 1e3
         return max(0, time.monotonic() - self._began_s - own_s)
 
+    def overlap_s(self, later: "Stopwatch") -> float:
+        """Return how long the device has done earlier work between the two starts. Does not wait.
+
+        Return 0 if the device has not reached them both.
+        """
+        if self._began is None or not (self._began.query() and later._began.query()):
+            return 0
+        idle_s: float = self._began.elapsed_time(later._began) / 1e3
+        return max(0, later._began_s - self._began_s - idle_s)
+
     def _record(self) -> Any:
         if not _streams.has_streams(self._device):
             return None

@@ -68,7 +68,7 @@ class FixedJob(StepJob):
                 self._collectives.network.await_cause()
             raise type(error)(_in_terms_of_launch(error)) from error.__cause__
         finally:
-            self._collectives.waited_s += time.monotonic() - self._model.busy_s - begin_s
+            self._collectives.waited_s += max(0, time.monotonic() - self._model.busy_s - begin_s)
             self._waited_s = self._collectives.waited_s
 
     def end_step(self) -> None:

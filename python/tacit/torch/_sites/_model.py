@@ -158,7 +158,8 @@ class SiteModel(Model):
     within `serve`.
 
     Attributes:
-        busy_s: On rank 0, the total time for which the session has accessed tensors.
+        busy_s: On rank 0, the total time for which the session has accessed tensors, or has waited
+            for a round while the device was still computing.
     """
 
     step: int = 0
@@ -175,6 +176,7 @@ class SiteModel(Model):
         self._own: Snapshot | None = None  # while other weights are loaded
         self._has_stepped = False
         self.busy_s = 0.0
+        self._since_access = Stopwatch(self.device)  # by the script or the session
         self._state: ShardedState | None = None
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
         weights = self._flatten(self._replica.weights())
@@ -199,6 +201,7 @@ class SiteModel(Model):
         if Role.OPTIMIZER_STATE in roles:
             self._replica.refresh()
             self._declare_weights()
+        self._since_access.start()
         try:
             result, self.step = self._leader.run(self, lambda: (function(), self.step))
             return result
@@ -306,6 +309,7 @@ class SiteModel(Model):
         begin_s = time.monotonic()
         result = self._leader.call(self, method, *arguments, **local)
         self.busy_s += time.monotonic() - begin_s
+        self._since_access.start()
         return result
 
     def _declare_weights(self) -> None:
@@ -337,7 +341,9 @@ class SiteModel(Model):
         stopwatch = Stopwatch(self.device)
         sums = self._state.run(kind, update, self._view(Role.PARAMETERS))
         is_timed = kind in (PassKind.SEND, PassKind.APPLY)
-        return sums, stopwatch.await_device() if is_timed else 0
+        queued_s = stopwatch.await_device() if is_timed else 0
+        self.busy_s += self._since_access.overlap_s(stopwatch)
+        return sums, queued_s
 
     def _checksums(self, span: range, chunk_size: int) -> torch.Tensor:
         assert self._state is not None

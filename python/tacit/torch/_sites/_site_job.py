@@ -194,7 +194,7 @@ class SiteJob(Job):
         except Abort as abort:
             raise abort.error from None
         finally:
-            self._statistics.count_wait(time.monotonic() - self._model.busy_s - begin_s)
+            self._statistics.count_wait(max(0, time.monotonic() - self._model.busy_s - begin_s))
             if self._connection.is_closed:
                 self.session.close()
 

@@ -112,6 +112,8 @@ def main():
         os.environ["TACIT_SECRET"] = secrets.token_hex(32)
         corpora.prepare()
 
+    if arguments.repeat:  # the link and the efficiencies depend on this machine's step time
+        cache.expire(rf"batches=1 lr=\S+ steps={STEPS}$")
     study = Study(cache)
     settings = {
         "`auto`": {"method": "auto", "lr": study.lr, "steps": STEPS},

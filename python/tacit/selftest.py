@@ -31,6 +31,7 @@ from .integrations.ddp import HookState, comm_hook
 from .torch import Site
 from .torch._device import _streams
 from .torch._device._kernels import kernels_for
+from .torch._sites._options import VARIABLES
 
 
 def sparse(codec: str) -> MethodLike:
@@ -232,6 +233,8 @@ def main() -> int:
         if device.index is None:
             device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", 0)))
         _streams.module_of(device).set_device(device)
+    for variable in VARIABLES.values():  # these configure the user's job, not those of the checks
+        os.environ.pop(variable, None)
     with process_group(device):
         kernels_for(device)  # warns with the reason for a fallback
         logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job

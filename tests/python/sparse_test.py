@@ -31,6 +31,7 @@ def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsy
     caplog.set_level("ERROR", "tacit")  # as main() does, but only for this test
     monkeypatch.setattr(sys, "argv", ["selftest", "--device", "cpu", "--parameters", "1000"])
     monkeypatch.setattr(selftest, "CODECS", {})
+    monkeypatch.setenv("TACIT_JOIN", "first.invalid")  # has no effect
     assert selftest.main() == 0
     output = capsys.readouterr().out
     assert (

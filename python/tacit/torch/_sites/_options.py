@@ -10,7 +10,7 @@ import torch
 
 from ..._errors import ConfigError
 
-_VARIABLES = {
+VARIABLES = {
     "join": "TACIT_JOIN",
     "name": "TACIT_SITE",
     "job_name": "TACIT_JOB_NAME",
@@ -133,7 +133,7 @@ def reject_options(options: Options, names: Iterable[str], reason: str) -> None:
     for name in names:
         value = getattr(options, name)
         if value not in (getattr(Options, name), ""):
-            variable = f" ({_VARIABLES[name]})" if name in _VARIABLES else ""
+            variable = f" ({VARIABLES[name]})" if name in VARIABLES else ""
             raise ConfigError(f"{name}={value!r}{variable} has no effect, because {reason}")
 
 
@@ -163,11 +163,11 @@ def has_own_timeout(backend: str) -> bool:
 
 def parse_options(arguments: Mapping[str, Any]) -> Options:
     defaults: dict[str, Any] = {
-        key: os.environ[name] for key, name in _VARIABLES.items() if name in os.environ
+        key: os.environ[name] for key, name in VARIABLES.items() if name in os.environ
     }
     for key in _INTEGERS & defaults.keys():
         if not defaults[key].isdigit():
-            raise ConfigError(f"{_VARIABLES[key]} must be a number, got {defaults[key]!r}")
+            raise ConfigError(f"{VARIABLES[key]} must be a number, got {defaults[key]!r}")
         defaults[key] = int(defaults[key])
     return Options(
         **defaults | {key: value for key, value in arguments.items() if value is not None}

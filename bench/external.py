@@ -20,6 +20,12 @@ SCRIPTS = {
     "sft": "TRL's SFT",
     "fabric": "Fabric's image classifier",
 }
+TIMED_RUNS = {
+    "one machine": "One machine",
+    "two ranks, DDP on loopback": "DDP, loopback",
+    "two ranks, DDP on the slow link": "DDP, slow link",
+    "two sites": "tacit, slow link",
+}
 SCENARIOS = {
     "r30": "4 sites, R = 30",
     "r300": "4 sites, R = 300",
@@ -57,16 +63,15 @@ def losses():
 
 
 def steps():
-    rows = {}
+    rows = []
     for script, name in SCRIPTS.items():
-        for run in read("ddp-scripts", script=script):
-            if "loss" not in run:
-                row = rows.setdefault((name, run["run"].rpartition(", ")[2]), {})
-                row["DDP" if "DDP" in run["run"] else "tacit"] = f"{run['step_ms'] / 1e3:.2f}"
-    print_table(
-        ["Script", "Workload", "DDP, unlimited link", "tacit"],
-        [[*key, row["DDP"], row["tacit"]] for key, row in rows.items()],
-    )
+        by_kind = {kind: read("ddp-scripts", script=script, run=kind) for kind in TIMED_RUNS}
+        seconds = (
+            median_and_range((run["step_ms"] / 1e3 for run in runs), "#.3g")
+            for runs in by_kind.values()
+        )
+        rows.append([name, *seconds, f"{by_kind['two sites'][-1]['collectives']:.1f}"])
+    print_table(["Script", *TIMED_RUNS.values(), "Collectives"], rows)
 
 
 def sites():

@@ -147,6 +147,7 @@ def train_sites(cluster, recipe, options):
             program="site_methods_test.fit_quadratic",
             index=index,
             recipe=recipe,
+            heartbeat_timeout_s=20,  # a busy machine must not cause an eviction
             **extra,
         )
     results = [site.result() for site in cluster.sites.values()]

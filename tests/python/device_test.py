@@ -283,28 +283,14 @@ def time_behind_backlog(device):
         clock.return_value = 13
         watch._began.record()  # the device gets there only now
         clock.return_value = 14
+        later = Stopwatch(device)
+        assert watch.overlap_s(later) == 0
         assert watch.await_device() == 3
+        assert watch.overlap_s(later) == 3
 
 
 def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
     run(time_behind_backlog, strict)
-
-
-def overlap_with_backlog(device):
-    device = devices.select(device)
-    with mock.patch("time.monotonic", return_value=10) as clock:
-        wait = Stopwatch(device)
-        clock.return_value = 13
-        wait._began.record()  # the device gets there only now
-        clock.return_value = 14
-        work = Stopwatch(device)
-        assert wait.overlap_s(work) == 0
-        work.await_device()
-        assert wait.overlap_s(work) == 3
-
-
-def test_the_stopwatch_reports_the_work_that_overlaps_a_wait(strict):
-    run(overlap_with_backlog, strict)
 
 
 def period_behind_backlog(directory, is_reported, **options):

@@ -71,8 +71,6 @@ class Study:
         base = {"method": "torchft", "lr": self.lr, "steps": TUNING_STEPS, **DILOCO}
         best = min((base | {"momentum": momentum} for momentum in MOMENTA), key=loss_of)
         others = [best | {"outer_lr": lr} for lr in OUTER_LRS]
-        if self.cache.is_read_only:
-            others = [other for other in others if key_of(**other) in self.cache.results]
         return min([best, *others], key=loss_of) | {"steps": STEPS}
 
     def _tune_lr(self, batches):
@@ -113,7 +111,7 @@ def main():
         corpora.prepare()
 
     if arguments.repeat:  # the link and the efficiencies depend on this machine's step time
-        cache.expire(rf"batches=1 lr=\S+ steps={STEPS}$")
+        cache.expire(rf"batches=\d lr=\S+ steps={STEPS}$")
     study = Study(cache)
     settings = {
         "`auto`": {"method": "auto", "lr": study.lr, "steps": STEPS},

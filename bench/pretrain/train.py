@@ -13,69 +13,24 @@ import types
 
 import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
-import torch.distributed as dist
 from torch import nn
-from torchft import Manager, ProcessGroupGloo
-from torchft.coordination import LighthouseServer
-from torchft.local_sgd import DiLoCo
+from torchft import ProcessGroupGloo
 
 import tacit.torch
+import torchft_peer
 from harness import enter_host, sent_bytes
 from transformer import CONTEXT, Gpt
 
 HOSTS = os.environ["TACIT_HOSTS"].split()
-PORT = 29555
 EVAL_SEQUENCES = 3000
 
 
-def torchft_diloco(config, model, optimizer):
-    """Uses one replica group per rank.
-
-    With several fragments and a delay, this is Streaming DiLoCo. Its quantization needs a GPU.
-    """
-    dist.init_process_group("gloo")
-    rank = dist.get_rank()
-    host = HOSTS[rank]
-    lighthouse = (
-        LighthouseServer(bind=f"0.0.0.0:{PORT + 1}", min_replicas=len(HOSTS)) if rank == 0 else None
-    )
-    dist.barrier()
-    store = dist.TCPStore(host, PORT + 2, is_master=True, wait_for_workers=False)
-    manager = Manager(
-        ProcessGroupGloo(),
-        None,
-        None,
-        len(HOSTS),
-        use_async_quorum=False,
-        rank=0,
-        world_size=1,
-        store_addr=host,
-        store_port=PORT + 2,
-        hostname=host,
-        replica_id=str(rank),
-        init_sync=False,
-        lighthouse_addr=f"http://{HOSTS[0]}:{PORT + 1}",
-    )
-    fragments = [nn.ParameterList() for _ in range(config.fragments)]
-    for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
-        min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
-    outer = [
-        torch.optim.SGD(
-            part.parameters(), lr=config.outer_lr, momentum=config.momentum, nesterov=True
-        )
-        for part in fragments
-    ]
-    diloco = DiLoCo(
-        manager,
-        fragments,
-        optimizer,
-        outer,
-        config.period,
-        use_bucketization=True,
-        fragment_sync_delay=config.delay,
-        fragment_update_alpha=0.5 if config.delay else 0,
-    )
-    optimizer.keep_alive = lighthouse, store, diloco.__enter__()
+def start_torchft(config, model, optimizer, rank, barrier):
+    if rank == 0:
+        torchft_peer.start_lighthouse()
+    barrier.wait()
+    manager = torchft_peer.make_manager(rank, ProcessGroupGloo())
+    torchft_peer.attach_diloco(manager, model, optimizer, config)
 
 
 def make_site(model, optimizer, rank):
@@ -108,13 +63,7 @@ def evaluate(model):
 
 def train(config, model, rank, barrier):
     enter_host(rank)
-    os.environ.update(
-        RANK=str(rank),
-        WORLD_SIZE=str(len(HOSTS)),
-        MASTER_ADDR=HOSTS[0],
-        MASTER_PORT=str(PORT),
-        GLOO_SOCKET_IFNAME="eth0",
-    )
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     if len(HOSTS) == 2:
         os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
     start_s, start_bytes = clock_and_bytes(barrier)
@@ -122,7 +71,7 @@ def train(config, model, rank, barrier):
     optimizer = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
     site = make_site(model, optimizer, rank) if config.method == "auto" else None
     if config.method == "torchft":
-        torchft_diloco(config, model, optimizer)
+        start_torchft(config, model, optimizer, rank, barrier)
     warmup = min(100, config.steps // 5)
     sequences = model.tokens[: model.split].unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(rank)

@@ -16,27 +16,24 @@ import statistics
 import sys
 import time
 import timeit
+import types
 
 import torch
 import torch._dynamo  # otherwise every restarted site would import it
-import torch.distributed as dist
+from torchft import ProcessGroupGloo
 
 import tacit.torch
+import torchft_peer
 from harness import enter_host
 from large_model import LargeModel
 from transformer import CONTEXT, Transformer
 
-HOSTS, PORT = os.environ["TACIT_HOSTS"].split(), 29500
+HOSTS = os.environ["TACIT_HOSTS"].split()
 CONFIG = json.loads(sys.argv[1])
 IS_LARGE = CONFIG.get("is_large", False)
 FAILURES, INTERVAL_S, TIMEOUT_S = (1, 300, 240) if IS_LARGE else (4, 60, 20)
 DOWN_S, WARM_UP_S = 5, 20
-PERIOD, FRAGMENTS, DELAY = 128, 4, 31
-
-if CONFIG["library"] == "torchft":
-    from torchft import Manager, ProcessGroupGloo
-    from torchft.coordination import LighthouseServer
-    from torchft.local_sgd import DiLoCo
+DILOCO = types.SimpleNamespace(period=128, fragments=4, delay=31, outer_lr=0.7, momentum=0.6)
 
 
 class CommittedSteps:
@@ -66,54 +63,15 @@ def join_with_tacit(model, optimizer, index):
 
 
 def join_with_torchft(model, optimizer, index):
-    """Waits for all live sites, and like tacit does not transfer AdamW's state.
-
-    The defaults heal too slowly on this link.
-    """
-    lighthouse = index or LighthouseServer(
-        f"0.0.0.0:{PORT}",
-        min_replicas=2,
-        join_timeout_ms=1500 * TIMEOUT_S,
-        heartbeat_timeout_ms=2000,
-    )
-    store = dist.TCPStore(HOSTS[index], PORT + 1, is_master=True, wait_for_workers=False)
+    """Waits for all live sites. The default timeouts heal too slowly on this link."""
+    if index == 0:
+        torchft_peer.start_lighthouse(join_timeout_ms=1500 * TIMEOUT_S, heartbeat_timeout_ms=2000)
     timeout = datetime.timedelta(seconds=TIMEOUT_S)
-    manager = Manager(
-        ProcessGroupGloo(timeout),
-        lambda _: None,
-        dict,
-        2,
-        use_async_quorum=False,
-        rank=0,
-        world_size=1,
-        store_addr=HOSTS[index],
-        store_port=PORT + 1,
-        hostname=HOSTS[index],
-        replica_id=str(index),
-        init_sync=False,
-        timeout=3 * timeout,
-        quorum_timeout=3 * timeout,
-        lighthouse_addr=f"http://{HOSTS[0]}:{PORT}",
+    manager = torchft_peer.make_manager(
+        index, ProcessGroupGloo(timeout), timeout=3 * timeout, quorum_timeout=3 * timeout
     )
-    fragments = [torch.nn.ParameterList() for _ in range(FRAGMENTS)]
-    for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
-        min(fragments, key=lambda part: sum(map(torch.numel, part))).append(parameter)
-    outer = [
-        torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.6, nesterov=True)
-        for part in fragments
-    ]
-    diloco = DiLoCo(
-        manager,
-        fragments,
-        optimizer,
-        outer,
-        PERIOD,
-        use_bucketization=True,
-        fragment_sync_delay=DELAY,
-        fragment_update_alpha=0.5,
-    )
-    optimizer.keep_alive = lighthouse, store, diloco.__enter__()
-    return lambda: manager.batches_committed() * PERIOD // FRAGMENTS
+    torchft_peer.attach_diloco(manager, model, optimizer, DILOCO)
+    return lambda: manager.batches_committed() * DILOCO.period // DILOCO.fragments
 
 
 def make_optimizer(model):

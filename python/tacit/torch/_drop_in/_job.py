@@ -2,7 +2,6 @@
 
 import re
 import socket
-import time
 from collections.abc import Callable
 
 from ..._errors import ConfigError, Error, PeerLostError, TimeoutError
@@ -58,7 +57,7 @@ class FixedJob(StepJob):
         self._unmeasured_s = 0
 
     def run(self, action: Callable[[], Result]) -> Result:
-        begin_s = time.monotonic() - self._model.busy_s
+        begin_s = self._model.idle_clock()
         try:
             return action()
         except Error as error:
@@ -68,7 +67,7 @@ class FixedJob(StepJob):
                 self._collectives.network.await_cause()
             raise type(error)(_in_terms_of_launch(error)) from error.__cause__
         finally:
-            self._collectives.waited_s += max(0, time.monotonic() - self._model.busy_s - begin_s)
+            self._collectives.waited_s += max(0, self._model.idle_clock() - begin_s)
             self._waited_s = self._collectives.waited_s
 
     def end_step(self) -> None:

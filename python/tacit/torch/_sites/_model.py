@@ -156,10 +156,6 @@ class SiteModel(Model):
     It keeps the shared model, which therefore outlives a failed session: in a `ShardedState` with
     `auto`, and otherwise as a copy on rank 0. Methods that are not part of `Model` are for rank 0,
     within `serve`.
-
-    Attributes:
-        busy_s: On rank 0, the total time for which the session has accessed tensors, or has waited
-            for a round while the device was still computing.
     """
 
     step: int = 0
@@ -175,7 +171,7 @@ class SiteModel(Model):
         self._dtypes: list[torch.dtype] = []  # of the weights, as the session knows them
         self._own: Snapshot | None = None  # while other weights are loaded
         self._has_stepped = False
-        self.busy_s = 0.0
+        self._busy_s = 0.0
         self._since_access = Stopwatch(self.device)  # by the script or the session
         self._state: ShardedState | None = None
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
@@ -307,10 +303,18 @@ class SiteModel(Model):
     def call(self, method: Callable[..., Result], *arguments: object, **local: object) -> Result:
         """Call a method on all ranks. Only rank 0 receives the `local` arguments."""
         begin_s = time.monotonic()
+        access = Stopwatch(self.device)
         result = self._leader.call(self, method, *arguments, **local)
-        self.busy_s += time.monotonic() - begin_s
+        self._busy_s += time.monotonic() - begin_s + self._since_access.overlap_s(access)
         self._since_access.start()
         return result
+
+    def idle_clock(self) -> float:
+        """Return the seconds of a clock for measuring the session's waits.
+
+        It stops while the session accesses tensors, and while the device is still computing.
+        """
+        return time.monotonic() - self._busy_s
 
     def _declare_weights(self) -> None:
         """Tell the session the precision of the weights, which master weights may have changed."""
@@ -341,9 +345,7 @@ class SiteModel(Model):
         stopwatch = Stopwatch(self.device)
         sums = self._state.run(kind, update, self._view(Role.PARAMETERS))
         is_timed = kind in (PassKind.SEND, PassKind.APPLY)
-        queued_s = stopwatch.await_device() if is_timed else 0
-        self.busy_s += self._since_access.overlap_s(stopwatch)
-        return sums, queued_s
+        return sums, stopwatch.await_device() if is_timed else 0
 
     def _checksums(self, span: range, chunk_size: int) -> torch.Tensor:
         assert self._state is not None

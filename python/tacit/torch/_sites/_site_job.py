@@ -3,7 +3,6 @@
 import contextlib
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
@@ -187,14 +186,14 @@ class SiteJob(Job):
         if self._lock.locked():
             raise Error("a signal handler cannot use the site; set a flag and act after the step")
         self._monitor.begin_wait()
-        begin_s = time.monotonic() - self._model.busy_s
+        begin_s = self._model.idle_clock()
         try:
             with self._lock:
                 yield
         except Abort as abort:
             raise abort.error from None
         finally:
-            self._statistics.count_wait(max(0, time.monotonic() - self._model.busy_s - begin_s))
+            self._statistics.count_wait(max(0, self._model.idle_clock() - begin_s))
             if self._connection.is_closed:
                 self.session.close()
 

@@ -34,6 +34,9 @@ FAULT_JOBS = 10
 FAULTS_PER_JOB = 63
 STARTS = 100
 SOAK_MINUTES = 40
+SOAK_ROUNDS = 20_000
+SOAK_RESOURCES = ("Resident MB", "Threads", "File descriptors")
+SOAK_TOLERANCES = (1, 0, 0)
 
 
 def measure(cache, script, hosts, link, **config):
@@ -147,16 +150,21 @@ def starts(cache):
 
 
 def soak(cache):
+    """Fails if a resource grows after the first ten minutes, in which the log of rounds fills."""
     run = cache.measure("soak", lambda: run_job("soak", SOAK_MINUTES))
+    firsts = range(0, SOAK_MINUTES, 10)
     rows = []
-    for first in range(0, SOAK_MINUTES, 10):
-        by_site = [zip(*samples[first : first + 10]) for samples in run["resources"].values()]
-        cells = (
-            " / ".join(format(statistics.median(values), spec) for values in resource)
-            for resource, spec in zip(zip(*by_site), (".1f", ".0f", ".0f"))
-        )
-        rows.append([f"Minutes {first + 1} to {first + 10}", *cells])
-    print_table([f"{run['rounds']:,} rounds", "Resident MB", "Threads", "File descriptors"], rows)
+    problems = [] if run["rounds"] >= SOAK_ROUNDS else ["The run has too few rounds."]
+    for site, samples in zip(("coordinator", "other site"), run["resources"].values()):
+        for name, tolerance, values in zip(SOAK_RESOURCES, SOAK_TOLERANCES, zip(*samples)):
+            medians = [statistics.median(values[first : first + 10]) for first in firsts]
+            rows.append([f"{name}, {site}", *(f"{median:.4g}" for median in medians)])
+            if medians[-1] > medians[1] + tolerance:
+                problems.append(f"{name} have grown on the {site}.")
+    minutes = (f"Minutes {first + 1}–{first + 10}" for first in firsts)
+    print_table([f"{run['rounds']:,} rounds", *minutes], rows)
+    if problems:
+        sys.exit("\n".join(problems))
 
 
 def main():

@@ -293,6 +293,28 @@ def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
     run(time_behind_backlog, strict)
 
 
+def idle_time_before_a_read(device):
+    module = torch.nn.BatchNorm1d(2, device=devices.select(device))
+    optimizer = torch.optim.SGD(module.parameters())
+    with tacit.torch.Site(module, optimizer, batch_size=1, port=sites.free_port()) as site:
+        model = site._driver.model
+
+        def wait_and_read():
+            begin_s = model.idle_clock()
+            clock.return_value = 13
+            model._since_access._began.record()  # the device completes the step only now
+            clock.return_value = 14
+            model.call(lambda _: module.running_mean.cpu())
+            return model.idle_clock() - begin_s
+
+        with mock.patch("time.monotonic", return_value=10) as clock:
+            return model.serve(wait_and_read)
+
+
+def test_a_wait_counts_only_while_the_device_is_idle(strict):
+    assert run(idle_time_before_a_read, strict) == (1,)
+
+
 def period_behind_backlog(directory, is_reported, **options):
     """Return the period of `auto` if each pass waits for as long as ten steps take."""
 

@@ -6,7 +6,6 @@ import os
 import pathlib
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -25,11 +24,6 @@ from training import recorded_warnings
 
 EXAMPLE = pathlib.Path(__file__).parents[2] / "examples" / "plain_ddp.py"
 SLOW = {"mbit": 1}  # so that `auto` sends sparse updates of the models in these tests
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def attempt(function, nodes=(1, 1), settings=None, device="cpu", **arguments):

@@ -21,9 +21,9 @@ import torch
 import drop_in
 import job
 import tacit
-from drop_in import EXAMPLE, Machine, free_port
+from drop_in import EXAMPLE, Machine
 from job import PROGRAM
-from sites import wait_until
+from sites import free_port, wait_until
 from tacit.torch._drop_in import _rank, _trial
 from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
 from tacit.torch._drop_in._record import _Recorder

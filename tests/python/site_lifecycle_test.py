@@ -452,6 +452,14 @@ def test_the_steps_of_terminated_sites_reach_the_others(cluster, preset, termina
 
 
 @pytest.mark.full
+def test_a_terminated_site_leaves_a_streaming_job_in_good_order(cluster):
+    first, second = terminate(cluster, "streaming-diloco")
+    assert first["steps"] == 40
+    assert min(second["changes"]) > 0
+    assert "site a has left" in cluster.sites["b"].output
+
+
+@pytest.mark.full
 def test_a_terminated_site_on_its_own_can_save_all_its_steps(cluster):
     assert terminate(cluster, "local", count=1, schedule="every(5000)")[0]["changes"] == [40]
 

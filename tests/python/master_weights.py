@@ -3,6 +3,7 @@
 import torch
 
 import tacit.torch
+from sites import site_options
 from training import batch, make_model, make_site, rank, values_of
 
 
@@ -70,3 +71,29 @@ def train(location, method="local", explicit=False):
         history.append(values_of(model))
     site.end()
     return history
+
+
+def train_and_copy(has_backend, is_in_step):
+    """Return the final model of a script that keeps the master weights of a plain optimizer."""
+    model = make_model().bfloat16()
+    masters = {p: p.detach().float() for p in model.parameters()}
+    optimizer = torch.optim.Adam(masters.values(), 0.01)
+
+    def copy(*_):
+        for p, master in masters.items():
+            p.detach().copy_(master)
+
+    if is_in_step:
+        optimizer.register_step_post_hook(copy)
+    options = {} if has_backend else site_options()
+    with make_site(model, optimizer, tacit.LocalSGD(period=4), **options):
+        for step in range(9):
+            model.zero_grad()
+            x, y = batch(step)
+            torch.nn.functional.cross_entropy(model(x.bfloat16()).float(), y).backward()
+            for p, master in masters.items():
+                master.grad = p.grad.float()
+            optimizer.step()
+            if not is_in_step:
+                copy()
+    return values_of(model)

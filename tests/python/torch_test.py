@@ -511,16 +511,39 @@ class TestTraining:
             assert re.match(pattern, message, re.DOTALL)
 
 
-def test_a_step_tells_master_weights_with_equal_values_apart():
+def step_swapped_master_weights():
     parameters = {name: torch.zeros(2, dtype=torch.bfloat16) for name in "ab"}
     copies = {name: torch.zeros(2) for name in "ba"}
     masters = MasterWeights(torch.optim.SGD(copies.values(), 1), parameters, None)
     copies["a"] += 1
-    with pytest.raises(ConfigError, match="copy it to the parameter within step"):
-        masters.refresh()
+    return parameters, copies, masters
+
+
+def test_a_step_tells_master_weights_with_equal_values_apart():
+    parameters, copies, masters = step_swapped_master_weights()
     parameters["a"] += 1
     masters.refresh()
     assert all(masters.tensors[name] is copies[name] for name in "ab")
+
+
+def test_a_copy_after_the_step_that_contradicts_the_matches_is_an_error():
+    parameters, copies, masters = step_swapped_master_weights()
+    masters.refresh()
+    masters.copy_to_parameters()
+    for name, parameter in parameters.items():
+        parameter.copy_(copies[name])
+    with pytest.raises(ConfigError, match="copy it to the parameter within step"):
+        masters.check_copied()
+
+
+@pytest.mark.parametrize("has_backend", [False, True])
+def test_a_script_may_copy_its_master_weights_after_the_step(has_backend):
+    calls = [
+        ["master_weights.train_and_copy", {"has_backend": has_backend, "is_in_step": is_in_step}]
+        for is_in_step in (True, False)
+    ]
+    within, after = job.run_all(calls, 2)
+    assert within == after == 2 * after[:1]
 
 
 @pytest.mark.parametrize("replaces_masters", [False, True])

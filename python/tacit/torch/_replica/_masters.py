@@ -5,7 +5,7 @@ in its next step.
 """
 
 import inspect
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -48,16 +48,15 @@ def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
 
 
 @torch.no_grad()
-def _all_equal(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> bool:
+def _all_equal(pairs: Collection[tuple[torch.Tensor, torch.Tensor]]) -> bool:
     """Return whether each master rounds to its parameter, counting NaNs as equal.
 
     Normally waits for the device once.
     """
-    rounded = [(master.to(parameter), parameter) for master, parameter in pairs]
     return (
-        not rounded
-        or bool(torch.stack([(a == b).all() for a, b in rounded]).all())
-        or all(torch.isclose(a, b, 0, 0, equal_nan=True).all() for a, b in rounded)
+        not pairs
+        or bool(torch.stack([(master.to(p) == p).all() for master, p in pairs]).all())
+        or all(torch.isclose(master.to(p), p, 0, 0, equal_nan=True).all() for master, p in pairs)
     )
 
 
@@ -117,23 +116,27 @@ class MasterWeights:
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
+        self._is_copied_later = False  # to the parameters, by the script after `step` returns
         self._find()
         # Those of a checkpoint may equal the parameters only after the first step.
         self._state_counts: tuple[int, int] | None = None
 
     def refresh(self) -> None:
         """Find the master weights again if the optimizer may have created or replaced them."""
-        pairs = (
-            (copy, self._parameters[name])
-            for name, copies in self._copies.items()
-            for copy in copies
-        )
         if (
             self._explicit
             or self._count_state() != self._state_counts
-            or (self._copies and not _all_equal(pairs))
+            or not (self._is_copied_later or self._equal_parameters())
         ):
             self._find()
+
+    def check_copied(self) -> None:
+        """Before a step, raise ConfigError if the script's own copying contradicts the matches.
+
+        That can happen with parameters that have started with equal values.
+        """
+        if self._is_copied_later and not self._equal_parameters():
+            raise self._mismatch()
 
     def check_explicit(self) -> None:
         """Raise ConfigError if an explicit master weight differs from its parameter.
@@ -187,6 +190,19 @@ class MasterWeights:
                         value.zero_()
         self.refresh()
 
+    def _equal_parameters(self) -> bool:
+        return _all_equal(
+            [(one, self._parameters[name]) for name in self._copies for one in self._copies[name]]
+        )
+
+    def _mismatch(self) -> ConfigError:
+        return ConfigError(
+            f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
+            "differ from the parameters', which would undo every average. Create one master "
+            "weight per parameter after loading the model, and copy it to the parameter "
+            "within step(), or in a register_step_post_hook that precedes the site"
+        )
+
     def _count_state(self) -> tuple[int, int]:
         """Return the size of the state, and how many of the copies the optimizer holds.
 
@@ -238,16 +254,14 @@ class MasterWeights:
             else {}
         )
         matches = _match(missing, candidates, 0)
-        if len(matches) < len(candidates) and any(
-            p.element_size() < 4 for name, p in missing.items() if name not in matches
-        ):
-            raise ConfigError(
-                f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
-                "differ from the parameters', which would undo every average. Create one master "
-                "weight per parameter after loading the model, and copy it to the parameter "
-                "within step(), or in a register_step_post_hook that precedes the site"
-            )
-        return matches
+        unmatched = (p for name, p in missing.items() if name not in matches)
+        if len(matches) == len(candidates) or all(p.element_size() >= 4 for p in unmatched):
+            return matches
+        known = {name: master for name, master in self.tensors.items() if name in missing}
+        if set(map(id, known.values())) != set(map(id, candidates)):
+            raise self._mismatch()
+        self._is_copied_later = True
+        return known
 
     def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
         """Yield the state entries whose key holds a master weight for every stateful parameter."""

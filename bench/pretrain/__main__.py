@@ -71,6 +71,8 @@ class Study:
         base = {"method": "torchft", "lr": self.lr, "steps": TUNING_STEPS, **DILOCO}
         best = min((base | {"momentum": momentum} for momentum in MOMENTA), key=loss_of)
         others = [best | {"outer_lr": lr} for lr in OUTER_LRS]
+        if self.cache.is_read_only:
+            others = [other for other in others if key_of(**other) in self.cache.results]
         return min([best, *others], key=loss_of) | {"steps": STEPS}
 
     def _tune_lr(self, batches):

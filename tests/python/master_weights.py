@@ -73,27 +73,29 @@ def train(location, method="local", explicit=False):
     return history
 
 
-def train_and_copy(has_backend, is_in_step):
-    """Return the final model of a script that keeps the master weights of a plain optimizer."""
-    model = make_model().bfloat16()
-    masters = {p: p.detach().float() for p in model.parameters()}
-    optimizer = torch.optim.Adam(masters.values(), 0.01)
+def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1):
+    """Return the final model of a script that keeps the master weights of a plain optimizer.
+
+    It copies them "within" the step, "after" it, or "never". Both layers start with equal values.
+    """
+    torch.manual_seed(rank())
+    model = torch.nn.Sequential(torch.nn.LayerNorm(4), torch.nn.LayerNorm(4))
+    model.to(getattr(torch, dtype))
+    masters = {p: p.detach().to(torch.float32, copy=True) for p in model.parameters()}
+    optimizer = torch.optim.SGD(list(masters.values())[::order], 0.01)
 
     def copy(*_):
         for p, master in masters.items():
             p.detach().copy_(master)
 
-    if is_in_step:
+    if when == "within":
         optimizer.register_step_post_hook(copy)
     options = {} if has_backend else site_options()
     with make_site(model, optimizer, tacit.LocalSGD(period=4), **options):
-        for step in range(9):
-            model.zero_grad()
-            x, y = batch(step)
-            torch.nn.functional.cross_entropy(model(x.bfloat16()).float(), y).backward()
+        for _ in range(9):
             for p, master in masters.items():
-                master.grad = p.grad.float()
+                master.grad = p.detach() + torch.randn(4)
             optimizer.step()
-            if not is_in_step:
+            if when == "after":
                 copy()
     return values_of(model)

@@ -511,39 +511,29 @@ class TestTraining:
             assert re.match(pattern, message, re.DOTALL)
 
 
-def step_swapped_master_weights():
-    parameters = {name: torch.zeros(2, dtype=torch.bfloat16) for name in "ab"}
-    copies = {name: torch.zeros(2) for name in "ba"}
-    masters = MasterWeights(torch.optim.SGD(copies.values(), 1), parameters, None)
-    copies["a"] += 1
-    return parameters, copies, masters
-
-
-def test_a_step_tells_master_weights_with_equal_values_apart():
-    parameters, copies, masters = step_swapped_master_weights()
-    parameters["a"] += 1
-    masters.refresh()
-    assert all(masters.tensors[name] is copies[name] for name in "ab")
-
-
-def test_a_copy_after_the_step_that_contradicts_the_matches_is_an_error():
-    parameters, copies, masters = step_swapped_master_weights()
-    masters.refresh()
-    masters.copy_to_parameters()
-    for name, parameter in parameters.items():
-        parameter.copy_(copies[name])
-    with pytest.raises(ConfigError, match="copy it to the parameter within step"):
-        masters.check_copied()
-
-
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 @pytest.mark.parametrize("has_backend", [False, True])
-def test_a_script_may_copy_its_master_weights_after_the_step(has_backend):
-    calls = [
-        ["master_weights.train_and_copy", {"has_backend": has_backend, "is_in_step": is_in_step}]
-        for is_in_step in (True, False)
-    ]
-    within, after = job.run_all(calls, 2)
+def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, dtype):
+    options = {"has_backend": has_backend, "dtype": dtype}
+    within, after = job.run_all(
+        [["master_weights.train_and_copy", options | {"when": w}] for w in ("within", "after")], 2
+    )
     assert within == after == 2 * after[:1]
+
+
+@pytest.mark.parametrize(("when", "order"), [("within", -1), ("after", -1), ("never", 1)])
+def test_master_weights_that_are_swapped_or_never_copied_are_an_error(when, order):
+    with pytest.raises(RuntimeError, match=r"ConfigError.*in the model's order"):
+        job.run("master_weights.train_and_copy", 1, when=when, order=order)
+
+
+def test_a_tensor_that_matches_by_chance_does_not_overwrite_a_parameter():
+    backbone = dict(torch.nn.LayerNorm(2).named_parameters())
+    bias = torch.zeros(2)
+    masters = MasterWeights(torch.optim.SGD([bias]), backbone, None)
+    bias += 1
+    with pytest.raises(ConfigError, match="If they are not master weights"):
+        masters.refresh()
 
 
 @pytest.mark.parametrize("replaces_masters", [False, True])

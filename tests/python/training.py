@@ -277,12 +277,13 @@ def train_over_tcp_and_group(methods, steps=STEPS):
     return results
 
 
-def train_with_hook(method="parallel", steps=STEPS, buckets_mb=0.0005, stop=None, tcp=False):
+def train_with_hook(method="parallel", steps=STEPS, stop=None, tcp=False):
     """Train with DDP and comm_hook, in several buckets that DDP rebuilds after the first step.
 
     After `stop` steps, resume with a new hook from the old one's state.
     """
     default_group()
+    buckets_mb = 0.0005
     model = DistributedDataParallel(make_model(), bucket_cap_mb=buckets_mb)
     inner = make_optimizer(model)
     state = HookState(model, tacit.Session(method) if tcp else method)

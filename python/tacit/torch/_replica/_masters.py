@@ -101,8 +101,8 @@ def _nested_tensors(value: object) -> Iterator[torch.Tensor]:
 class MasterWeights:
     """The master weights of an optimizer, if it has any.
 
-    Unless they are `explicit`, they are detected by value. A false match, such as a moving average
-    of the model, is dropped as soon as it differs from the parameters.
+    Unless they are `explicit`, they are detected by value. A false match in the optimizer's state,
+    such as a moving average of the model, is dropped as soon as it differs from the parameters.
     """
 
     def __init__(
@@ -199,8 +199,10 @@ class MasterWeights:
         return ConfigError(
             f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
             "differ from the parameters', which would undo every average. Create one master "
-            "weight per parameter after loading the model, and copy it to the parameter "
-            "within step(), or in a register_step_post_hook that precedes the site"
+            "weight per parameter after loading the model, in the model's order, and copy it to "
+            "the parameter after each step. For another order, pass master_weights, and copy "
+            "within step(), or in a register_step_post_hook that precedes the site. If they "
+            "are not master weights, pass master_weights={}"
         )
 
     def _count_state(self) -> tuple[int, int]:
@@ -253,15 +255,25 @@ class MasterWeights:
             if candidates
             else {}
         )
+        known = {name: master for name, master in self.tensors.items() if name in missing}
+        if set(map(id, known.values())) == set(map(id, candidates)):
+            self._check_known(known, missing)
+            return known
         matches = _match(missing, candidates, 0)
         unmatched = (p for name, p in missing.items() if name not in matches)
-        if len(matches) == len(candidates) or all(p.element_size() >= 4 for p in unmatched):
-            return matches
-        known = {name: master for name, master in self.tensors.items() if name in missing}
-        if set(map(id, known.values())) != set(map(id, candidates)):
+        if len(matches) < len(candidates) and any(p.element_size() < 4 for p in unmatched):
+            raise self._mismatch()
+        return matches
+
+    def _check_known(self, known: Tensors, parameters: Tensors) -> None:
+        """The matches must not change, because a job's model may have been loaded through them."""
+        if _all_equal([(known[name], parameters[name]) for name in known]):
+            return
+        may_be_chance = len(known) < len(parameters)  # as for a zero bias outside of the model
+        are_swapped = len(_match(parameters, known.values(), 0)) == len(known)
+        if may_be_chance or are_swapped:
             raise self._mismatch()
         self._is_copied_later = True
-        return known
 
     def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
         """Yield the state entries whose key holds a master weight for every stateful parameter."""

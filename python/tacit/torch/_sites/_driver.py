@@ -49,8 +49,6 @@ class Driver:
         `loss` is NaN if it is unknown, and infinite if it is not finite.
         """
         self._loss = loss
-        for masters in self._replica.masters:
-            masters.check_copied()
         if not self.precedes_optimizer:
             return StepFlag(0)
         is_valid = self._gradients.are_usable(self.backend_session) and not math.isinf(loss)

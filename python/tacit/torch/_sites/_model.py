@@ -312,7 +312,8 @@ class SiteModel(Model):
     def idle_clock(self) -> float:
         """Return the seconds of a clock for measuring the session's waits.
 
-        It stops while the session accesses tensors, and while the device is still computing.
+        It stops while the session accesses tensors, and while the device still computes before
+        an access that waits for it.
         """
         return time.monotonic() - self._busy_s
 

@@ -497,6 +497,10 @@ class Site:
                 isinstance(layer, torch.nn.SyncBatchNorm) for layer in model.modules()
             ):
                 warn("SyncBatchNorm communicates in every step; use BatchNorm")
+        if replica.masters[0].in_param_groups:
+            self._hooks.append(
+                replica.optimizers[0].register_step_pre_hook(once_per_step(self._check_masters))
+            )
         if self._driver.precedes_optimizer or self._uses_loss or self._options.max_norm:
             self._hooks.append(
                 replica.optimizers[0].register_step_pre_hook(once_per_step(self._before_step))
@@ -603,6 +607,9 @@ class Site:
             later: _gradient_versions(later) for later in self._replica.optimizers[1:]
         }
         return args, kwargs
+
+    def _check_masters(self, *_: object) -> None:
+        self._replica.masters[0].check_copied()
 
     def _before_later_step(self, optimizer: Optimizer, *_: object) -> None:
         if not self.finished and self._averaged.pop(optimizer, None) != _gradient_versions(

@@ -11,6 +11,7 @@ import argparse
 import itertools
 import os
 import pathlib
+import statistics
 import time
 
 import torch
@@ -108,8 +109,7 @@ def train(model, dataset, arguments):
 @torch.no_grad()
 def evaluate(model, dataset):
     batches = dataset[:VALIDATION_SEQUENCES].to(model.device).split(4)
-    losses = [model(input_ids=batch, labels=batch).loss for batch in batches]
-    return float(torch.stack(losses).mean())
+    return statistics.mean(model(input_ids=batch, labels=batch).loss.item() for batch in batches)
 
 
 def main():

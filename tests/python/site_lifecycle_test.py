@@ -666,13 +666,27 @@ def test_a_joining_site_waits_for_the_only_source_to_return_from_a_preemption(cl
     cluster.finish(first, second)
 
 
-def test_a_site_closes_the_connections_of_status_queries(cluster):
-    def count_sockets():
-        descriptors = pathlib.Path(f"/proc/{site.pids[0]}/fd").iterdir()
-        return sum(path.is_socket() for path in descriptors)
+def count_sockets(site):
+    descriptors = pathlib.Path(f"/proc/{site.pids[0]}/fd").iterdir()
+    return sum(path.is_socket() for path in descriptors)
 
+
+@pytest.mark.full
+def test_a_site_closes_the_connections_of_failovers(cluster):
+    first, second, third = sites = [cluster.add(name, accepts=name == "a") for name in "abc"]
+    cluster.await_training(*sites)
+    before = count_sockets(second)
+    for site in 2 * [third, first]:
+        site.is_cut_off = True
+        time.sleep(2 * cluster.options["heartbeat_timeout_s"])
+        site.is_cut_off = False
+        cluster.await_training(*sites)
+        wait_until(lambda: count_sockets(second) <= before, 60, cluster.describe)
+
+
+def test_a_site_closes_the_connections_of_status_queries(cluster):
     site = cluster.add("a")
     cluster.await_training(site)
-    before = count_sockets()
+    before = count_sockets(site)
     status_at(site)
-    wait_until(lambda: count_sockets() == before, 30)
+    wait_until(lambda: count_sockets(site) == before, 30)

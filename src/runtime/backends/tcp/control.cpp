@@ -86,8 +86,20 @@ ControlEndpoint::ControlEndpoint(Scheduler& loop, Membership& members, const Fai
 void ControlEndpoint::schedule_tick() {
   tick_timer_ = loop_.after(tick_s_, [this] {
     schedule_tick();
+    prune_rejected();
     tick();
     ++ticks_;
+  });
+}
+
+void ControlEndpoint::prune_rejected() {
+  std::erase_if(rejected_, [](const auto& entry) { return !entry->is_open(); });
+}
+
+void ControlEndpoint::retire(int /*coordinator*/) {
+  tick_timer_ = loop_.after(policy_.heartbeat_timeout_s, [this] {
+    close_connections();
+    finish_if_drained();
   });
 }
 
@@ -143,7 +155,7 @@ void ControlEndpoint::leave() {
 }
 
 void ControlEndpoint::reject(AuthenticatedPeer peer, const std::string& reason, int coordinator) {
-  std::erase_if(rejected_, [](const auto& entry) { return !entry->is_open(); });
+  prune_rejected();
   if (rejected_.size() >= std::max<std::size_t>(max_rejected, static_cast<std::size_t>(members_.size())))
     return;
   const auto ignore = [](MessageType, std::string_view) {};

@@ -99,9 +99,9 @@ class ControlEndpoint {
   virtual void publish(const SiteReport& report) = 0;
   virtual void introduce(const RankInfo& info) = 0;
   // Deactivates this endpoint after its replacement has connected to `coordinator`. It then ignores incoming
-  // messages and only redirects its own clients. Call on the event loop thread, outside this object's
-  // callbacks.
-  virtual void retire(int /*coordinator*/) { tick_timer_ = nullptr; }
+  // messages, redirects its own clients, and closes their connections after the heartbeat timeout. Call on
+  // the event loop thread, outside this object's callbacks.
+  virtual void retire(int coordinator);
   // Rejects a client, sending it the reason and the actual coordinator if given, and ignores its messages.
   // Call on the event loop thread.
   void reject(AuthenticatedPeer peer, const std::string& reason, int coordinator = -1);
@@ -111,6 +111,7 @@ class ControlEndpoint {
   virtual void contribute(const RoundMessage& part, const Combiner& combine) = 0;
   virtual void report(const FailureReport& failure) = 0;
   virtual void queue_goodbye() = 0;
+  virtual void close_connections() { rejected_.clear(); }
   // Returns true if no peer still has to receive a message.
   [[nodiscard]] virtual bool is_drained() const = 0;
   // Called several times per second.
@@ -143,6 +144,7 @@ class ControlEndpoint {
 
  private:
   void schedule_tick();
+  void prune_rejected();
 
   Timer tick_timer_;
   bool elastic_ = false;

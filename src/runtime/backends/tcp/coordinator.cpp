@@ -243,6 +243,11 @@ void Coordinator::retire(int coordinator) {
   broadcast(MessageType::bye, pack(coordinator));
 }
 
+void Coordinator::close_connections() {
+  ControlEndpoint::close_connections();
+  for (int rank = 0; rank < members_.size(); ++rank) drop(rank);
+}
+
 // Discards the rank's connection. The rank may reconnect.
 void Coordinator::drop(int rank) {
   state(rank).part.reset();

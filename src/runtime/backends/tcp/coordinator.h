@@ -55,6 +55,7 @@ class Coordinator final : public ControlEndpoint {
   void contribute(const RoundMessage& part, const Combiner& combine) override;
   void report(const FailureReport& failure) override { this->report(failure, members_.rank()); }
   void queue_goodbye() override;
+  void close_connections() override;
   [[nodiscard]] bool is_drained() const override;
   void tick() override;
 

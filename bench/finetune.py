@@ -97,7 +97,7 @@ def main():
     row.append(f"{sites['time_s'] / STEPS / step_s:.2f}")
     row.append(f"{sites['bytes'] / 1e6:,.0f}")
     header = ["DDP", "DDP, half the steps", "Four sites", "Gap closed", "Relative step time"]
-    print_table([*header, "MB sent per site"], [row])
+    print_table([*header, "MB sent by the first site"], [row])
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 11
+#define TACIT_ABI 12
 
 typedef struct tacit_session tacit_session;
 
@@ -254,6 +254,10 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
 /* Replaces the measured duration of the following steps, for a caller that times them on its device or
  * evaluates between them. Optional. Returns a tacit_status. */
 int tacit_set_step_time(tacit_session* session, double seconds);
+
+/* Replaces the learning rate of the step that has begun, for a caller that chooses it only after the
+ * gradients have been averaged. Optional. Returns a tacit_status. */
+int tacit_set_lr(tacit_session* session, double lr);
 
 /* ---- Sites ----
  *

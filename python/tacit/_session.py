@@ -388,6 +388,9 @@ class Session:
     def _set_step_time(self, seconds: float) -> None:
         check(library.tacit_set_step_time(self._handle, seconds))
 
+    def _set_lr(self, lr: float) -> None:
+        check(library.tacit_set_lr(self._handle, lr))
+
     def _record(self) -> _native.Record:
         record = _native.Record()
         check(library.tacit_get_record(self._handle, ctypes.byref(record)))

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 11
+ABI = 12
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -185,6 +185,7 @@ def _load() -> ctypes.CDLL:
         "exit_barrier": (real,),
         "close": (),
         "set_step_time": (real,),
+        "set_lr": (real,),
         "describe_batch": (pointer,),
         "get_record": (pointer,),
         "member_name": (integer,),

@@ -458,6 +458,10 @@ int tacit_set_step_time(tacit_session* session, double seconds) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_step_time(seconds); });
 }
 
+int tacit_set_lr(tacit_session* session, double lr) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.set_lr(lr); });
+}
+
 int tacit_describe_batch(tacit_session* session, const tacit_batch* batch) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.describe_batch(*batch); });
 }

@@ -136,7 +136,6 @@ bool Node::close_gradients() {
 }
 
 void Node::begin_step() {
-  context_.stats.lr_sum += context_.lr();
   averages_before_ = context_.average_count;
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
@@ -179,6 +178,7 @@ void Node::step_optimizer() {
 }
 
 void Node::end_update() {
+  context_.stats.lr_sum += context_.lr();
   ModelStorage* const storage = context_.storage;
   const Buffer x = parameters();
   const bool is_fetched = storage != nullptr && context_.method.correction != Correction::none;

@@ -55,6 +55,12 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   return stage() == Stage::updating;
 }
 
+void ExternalLoop::set_lr(double lr) {
+  run_.throw_if_failed();
+  if (stage() != Stage::updating) fail<ErrorKind::call_order>("no step awaits its update");
+  run_.progress.set_lr(lr);
+}
+
 void ExternalLoop::end_step_async() {
   if (stage() != Stage::updating)
     fail<ErrorKind::call_order>("no step has begun, or its round has been started already");

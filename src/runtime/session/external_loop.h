@@ -39,6 +39,8 @@ class ExternalLoop {
   bool end_step();
   // Replaces the measured time of the following steps.
   void set_step_time(double seconds) { step_s_ = seconds; }
+  // Replaces the learning rate of the step that awaits its update.
+  void set_lr(double lr);
 
   // The following functions are for sites, between steps; see tacit.h.
   void describe_batch(const tacit_batch& batch);

@@ -39,6 +39,7 @@ class ScriptProgress {
   [[nodiscard]] long batches() const { return batches_; }
   // Returns the learning rate of the current or the previous step.
   [[nodiscard]] double lr(long step) const { return step < run_.step ? previous_lr_ : batch_.lr; }
+  void set_lr(double lr) { batch_.lr = lr; }
 
   // Returns whether the run has completed the script's next average already.
   [[nodiscard]] bool skips_average() const { return is_behind() || script_.averages < run_.averages; }

@@ -94,6 +94,8 @@ class Driver:
     def _end_session_step(self) -> StepFlag:
         if not self.precedes_optimizer:
             self._begin_session_step(is_valid=not math.isinf(self._loss))
+        elif self._is_updating:  # the script may have set it since the backward pass
+            self._job.session._set_lr(self._replica.lr)
         if self._is_updating:
             self._is_updating = False
             self._job.session.end_step()

@@ -78,7 +78,8 @@ def test_interrupting_the_first_machine_stops_the_others(tmp_path):
         assert "no file at saved.pt" in first.finish(128 + signal.SIGINT)
         output = second.finish(128 + signal.SIGTERM)
     assert "has been interrupted" in output
-    assert "has passed other arguments" in output
+    assert "script: `--epochs=1000` instead of `--epochs=1000 --epochs=999`" in output
+    assert "has passed other arguments" in first.output
 
 
 def shared_files():

@@ -435,6 +435,8 @@ def unsupported(case):
         tacit.torch.Site(module, optimizer, batch_size=8)
     elif case == "shapes":
         module = nn.Linear(10, 3 + dist.get_rank())
+    elif case == "options":
+        optimizer.param_groups[0]["weight_decay"] = dist.get_rank()
     elif case == "resume" and dist.get_rank() == 0:
         optimizer.state[module[0].bias]["momentum_buffer"] = torch.zeros(16)
     model = module if case == "no ddp" else DistributedDataParallel(module)
@@ -454,6 +456,7 @@ def unsupported(case):
         ("site", "synchronizes its sites already"),
         ("shapes", "other shapes"),
         ("resume", "--share"),
+        ("options", "weight_decay is [0.0"),
         ("no ddp", "no optimizer gets gradients through"),
         ("bypass", "no optimizer gets gradients through"),
         ("manual", "without passing them to a torch.optim.Optimizer"),
@@ -464,6 +467,21 @@ def test_what_would_train_wrongly_fails_at_the_start(case, message):
     settings = {"method": case} if case == "adpsgd" else {}
     for rank in drop_in.attempt(unsupported, settings=settings, case=case):
         assert message in rank["error"]
+
+
+def warm_up_after_backward():
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    for step in range(12):
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        time.sleep(0.1)
+        optimizer.param_groups[0]["lr"] = 1e-6 * (step + 1)
+        optimizer.step()
+
+
+def test_a_learning_rate_that_is_set_after_the_backward_pass_does_not_look_unstable():
+    drop_in.run(warm_up_after_backward, settings=drop_in.SLOW)
 
 
 def questionable(case):

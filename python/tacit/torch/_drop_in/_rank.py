@@ -1,12 +1,13 @@
 """The entry point of each rank: joins the job, and runs the script in it."""
 
 import argparse
+import difflib
 import os
 import runpy
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from ..._errors import ConfigError, Error, PeerLostError, inform, warn
 from ._collectives import Collectives
@@ -104,9 +105,24 @@ def run_in_job(
 
 def _compare_arguments(collectives: Collectives, own: Sequence[str]) -> None:
     """Only point out a difference, because paths may differ."""
-    first = collectives.gather("the script's arguments", own)[0]
-    if first != list(own) and os.environ["LOCAL_RANK"] == "0":
-        warn(f"the first machine has passed other arguments to the script: {shlex.join(first)}")
+    network = collectives.network
+    arguments = collectives.gather("the script's arguments", own)
+    peers = [ranks[0] for ranks in network.sites] if network.rank == 0 else [0]
+    for peer in peers:
+        if arguments[peer] != list(own) and os.environ["LOCAL_RANK"] == "0":
+            differences = "; ".join(_differences(arguments[peer], own))
+            warn(f"{network.name(peer)} has passed other arguments to the script: {differences}")
+
+
+def _differences(other: Sequence[str], own: Sequence[str]) -> Iterator[str]:
+    """Describe each difference with the word before it, which may be the name of an option."""
+    for tag, *bounds in difflib.SequenceMatcher(None, other, own).get_opcodes():
+        if tag != "equal":
+            there, here = (
+                shlex.join(words[max(0, first - 1) : end])
+                for words, (first, end) in ((other, bounds[:2]), (own, bounds[2:]))
+            )
+            yield f"`{there}` instead of `{here}`"
 
 
 def _node_of_torchrun(arguments: argparse.Namespace) -> Node:

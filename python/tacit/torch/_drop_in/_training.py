@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError, inform, warn
 from .._replica import _shards
@@ -228,7 +229,7 @@ class Training:
         ids &= {key for model in models.values() for key in model.parameters}
         replica = PartialReplica(list(models), optimizer, ids)
         if not self.usage.step:
-            self._check_resumed_state(optimizer)
+            self._compare_optimizers(optimizer)
         if copy_weights(self.collectives, list(replica.weights().values())):
             replica.update_parameters()
             if not self.usage.step:
@@ -252,14 +253,14 @@ class Training:
             votes = self.collectives.gather("a new model", [one in used for one in self._parts])
             self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
 
-    def _check_resumed_state(self, optimizer: Optimizer) -> None:
+    def _compare_optimizers(self, optimizer: Optimizer) -> None:
         states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
         steps = max((int(state.get("step", 1)) for state in states), default=0)
         lrs = learning_rates(optimizer)
         network = self.collectives.network
-        reports = self.collectives.gather("the first step", [steps, lrs])
-        first_steps, first_lrs = reports[0]
-        for rank, (steps, lrs) in enumerate(reports):
+        reports = self.collectives.gather("the first step", [steps, lrs, _options_of(optimizer)])
+        first_steps, first_lrs, first_options = reports[0]
+        for rank, (steps, lrs, options) in enumerate(reports):
             if steps != first_steps:
                 raise ConfigError(
                     f"{network.name(0)} and {network.name(rank)} resume from different states of "
@@ -271,6 +272,12 @@ class Training:
                     f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
                     f"resume from the same state. {_SHARE_HINT}"
                 )
+            for key, first in first_options.items():
+                if not are_close(options[key], first):
+                    raise ConfigError(
+                        f"the optimizer's {key} is {first} on {network.name(0)}, but "
+                        f"{options[key]} on {network.name(rank)}. They need the same arguments"
+                    )
 
     def _check_loads(self) -> None:
         """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
@@ -323,3 +330,15 @@ class Training:
 def _syncs_buffers(wrapper: Any) -> bool:
     attributes = vars(wrapper)
     return bool(attributes.get("forward_sync_buffers", attributes.get("broadcast_buffers")))
+
+
+def _options_of(optimizer: Optimizer) -> dict[str, list[float]]:
+    """Return all groups' values of the usual hyperparameters."""
+    return {
+        key: [
+            float(value)
+            for value in tree_leaves([group.get(key) for group in optimizer.param_groups])
+            if isinstance(value, int | float)
+        ]
+        for key in ("weight_decay", "momentum", "betas", "eps")
+    }

@@ -315,9 +315,11 @@ void add_launch_command(CLI::App& program) {
       add_command<LaunchFlags>(program, "launch", "Start a job on local and remote hosts", execute);
   app.prefix_command();
   app.footer(
-      "Put the command after the flags: tacit launch -n 4 -- tacit run --backend tcp\n\n"
-      "A Python script in place of the command runs as a DDP job over slow links, with torchrun's flags:\n"
-      "tacit launch --nnodes 2 --nproc-per-node 8 train.py (see tacit launch --help train.py)");
+      "These flags are for a command, as in: tacit launch -n 4 -- tacit run --backend tcp\n\n"
+      "A Python script in its place runs as a DDP job over slow links:\n"
+      "  tacit launch --nnodes 2 --nproc-per-node 8 train.py\n"
+      "  tacit launch --join INVITATION train.py\n"
+      "That has its own flags, such as --method and --share; see tacit launch --help train.py");
   add_process_flags(app, flags);
   add_site_flags(app, flags.settings);
   add_network_flags(app, flags);

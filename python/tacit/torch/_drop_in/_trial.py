@@ -35,11 +35,13 @@ class _Run(NamedTuple):
 
 def main() -> None:
     arguments = _parse_arguments()
+    chart = arguments.output / "loss.svg"
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes stop too
     try:
         _check(arguments)
+        chart.unlink(missing_ok=True)  # of an earlier trial
+        tacit = _train("tacit", arguments)  # first, since it may refuse the script
         ddp = _train("ddp", arguments)
-        tacit = _train("tacit", arguments)
         _check_comparable(ddp, tacit)
     except Error as error:
         sys.exit(f"tacit: {error}")
@@ -55,10 +57,9 @@ def main() -> None:
     print(f"\n{'':<32}{'steps':>8}{'training loss':>15}{'seconds':>10}")
     for name, run in runs.items():
         print(f"{name:<32}{len(run.losses):>8}{run.losses[-1]:>15.4g}{run.times_s[-1]:>10.1f}")
-    chart = arguments.output / "loss.svg"
     _draw(runs, chart)
     print(
-        "\nThe loss is the first optimizer's, over the last tenth of the steps. The first two rows"
+        "\nThe loss is the mean over the ranks and the last tenth of the steps. The first two rows"
         "\nare measured, without latency and from the end of the first step, so without any copy"
         "\nof the initial weights. The third adds DDP's transfers to its steps. The last multiplies"
         "\nDDP's time by the machines, which is too much if the script often evaluates or saves."
@@ -83,7 +84,7 @@ def _parse_arguments() -> argparse.Namespace:
         "--output",
         type=pathlib.Path,
         default="trial",
-        help="for the logs and the chart (default: trial)",
+        help="for the logs and the chart, which replace earlier ones (default: trial)",
     )
     add_script_arguments(parser)
     return parser.parse_args()

@@ -31,6 +31,7 @@ from ._settings import (
     check_script,
     given_settings,
 )
+from ._torchrun import avoid_libuv
 
 _PER_NODE = ("nproc_per_node", "max_restarts")
 
@@ -172,6 +173,7 @@ def _run_agent(arguments: argparse.Namespace, settings: Settings) -> None:
         rdzv_backend="static",
         rdzv_endpoint=f"{LOOPBACK}:{store.port}",
     )
+    avoid_libuv()
     torchrun.run(arguments)
 
 

@@ -24,6 +24,7 @@ from ._settings import (
     check_script,
     given_settings,
 )
+from ._torchrun import avoid_libuv
 from ._training import Training
 
 # Keeps the script's variables until the process exits, as Python does. Freeing DDP right after its
@@ -32,6 +33,7 @@ _finished_scripts: list[object] = []
 
 
 def main() -> None:
+    avoid_libuv()
     parser = argparse.ArgumentParser(
         "torchrun [OPTION...] -m tacit.run",
         description="Run an unmodified DDP script over slow links. Each node is a site.",

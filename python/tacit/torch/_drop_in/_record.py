@@ -12,6 +12,7 @@ from .._replica._masters import optimized_parameters
 from ._intercept import observe_skipped_steps, observe_steps
 from ._rank import run_script
 from ._settings import add_script_arguments
+from ._torchrun import avoid_libuv
 
 
 class _Recorder:
@@ -48,6 +49,7 @@ class _Recorder:
 
 
 def main() -> None:
+    avoid_libuv()
     parser = argparse.ArgumentParser()
     parser.add_argument("--directory", type=pathlib.Path)
     add_script_arguments(parser)

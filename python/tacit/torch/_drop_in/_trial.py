@@ -125,7 +125,7 @@ def _train(name: str, arguments: argparse.Namespace) -> _Run:
         record.unlink()
     inform(f"training with {name}; the script's output is in {directory}")
     if name == "ddp":
-        launcher = ["torch.distributed.run"]
+        launcher = [f"{__package__}._torchrun"]
     else:
         launcher = [f"{__package__}._launch", f"--mbit={arguments.mbit}"]
         launcher += [f"--method={arguments.method}"]
@@ -164,7 +164,6 @@ def _environment(node: int, arguments: argparse.Namespace) -> dict[str, str]:
     threads = max(1, len(os.sched_getaffinity(0)) // (arguments.nnodes * ranks))
     variables = {"OMP_NUM_THREADS": str(threads), **os.environ}
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
-    variables.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
     if name := _VISIBLE_DEVICES.get(_streams.default_device().type):
         gpus = variables.get(name, ",".join(map(str, range(_count_gpus())))).split(",")
         variables[name] = ",".join(gpus[node * ranks :][:ranks])

@@ -244,7 +244,8 @@ def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
     original = getattr(owner, name)
 
     def replace(replacement: _Function) -> None:
-        @functools.wraps(original)
+        # With the attributes of an earlier wrapper, PyTorch 2.6 would call that one instead.
+        @functools.wraps(original, updated=())
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs)
 

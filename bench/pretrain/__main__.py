@@ -25,7 +25,7 @@ LRS = (0.00025, 0.0005, 0.001, 0.002)
 # makes them wait.
 DILOCO = {"period": 80, "fragments": 4, "delay": 19}
 MOMENTA = (0.3, 0.6, 0.8, 0.9)
-OUTER_LRS = (0.4, 1.0, 1.4)  # besides the default of 0.7
+OUTER_LRS = (1.0, 1.4)  # besides the default of 0.7
 REPORTED_RUNS = 3
 
 
@@ -70,10 +70,9 @@ class Study:
 
         base = {"method": "torchft", "lr": self.lr, "steps": TUNING_STEPS, **DILOCO}
         best = min((base | {"momentum": momentum} for momentum in MOMENTA), key=loss_of)
-        others = [best | {"outer_lr": lr} for lr in OUTER_LRS]
-        if self.cache.is_read_only:
-            others = [other for other in others if key_of(**other) in self.cache.results]
-        return min([best, *others], key=loss_of) | {"steps": STEPS}
+        # A short run has too few rounds to tune the outer learning rate.
+        best["steps"] = STEPS
+        return min([best, *(best | {"outer_lr": lr} for lr in OUTER_LRS)], key=loss_of)
 
     def _tune_lr(self, batches):
         base = {"method": "one-worker", "batches": batches, "steps": TUNING_STEPS}

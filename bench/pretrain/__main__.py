@@ -15,11 +15,12 @@ from pathlib import Path
 import corpora
 from harness import link_for, on_hosts, parse_with_cache, print_table, require_data
 from runs import median_and_range
-from study import relative_time
+from study import relative_time, summarize
 
 RATIO = 100
 STEPS = 960
 TUNING_STEPS = 320
+ONE_MACHINE_STEPS = 1600
 LRS = (0.00025, 0.0005, 0.001, 0.002)
 # Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period
 # makes them wait.
@@ -40,27 +41,32 @@ class Study:
     def __init__(self, cache):
         self.cache = cache
         self.lr = self._tune_lr(batches=2)
-        self.own_lr = self._tune_lr(batches=1)
-        one = self.measure(
-            {"method": "one-worker", "batches": 1, "lr": self.own_lr, "steps": STEPS}
-        )
-        self.step_s = one["time_s"] / STEPS
-        self.link = link_for(RATIO, one["parameters"], self.step_s)
+        # A longer run prefers a lower rate than the trials.
+        own_lr = self._tune_lr(batches=1) / 2
+        self.one_machine = {"method": "one-worker", "lr": own_lr, "steps": ONE_MACHINE_STEPS}
 
     def measure(self, setting):
         def run():
-            hosts, link = (1, []) if setting["method"] == "one-worker" else (2, self.link)
+            hosts, link = (1, []) if setting["method"] == "one-worker" else (2, self._link())
             return on_hosts(hosts, link, Path(__file__).with_name("train.py"), json.dumps(setting))
 
         return self.cache.measure(key_of(**setting), run)
+
+    def repeat(self, setting):
+        self.cache.expire(re.escape(key_of(**setting)) + "$")
+        self.measure(setting)
+
+    def last_runs(self, setting):
+        self.measure(setting)
+        return self.cache.all_results(key_of(**setting))[-REPORTED_RUNS:]
 
     def synchronous(self, steps):
         """Returns the setting in which one machine takes the steps of two on a fast link."""
         return {"method": "one-worker", "batches": 2, "lr": self.lr, "steps": steps}
 
-    def ideal_curve(self):
+    def ideal_curve(self, step_s):
         return [
-            self.measure(self.synchronous(steps)) | {"time_s": steps * self.step_s}
+            self.measure(self.synchronous(steps)) | {"time_s": steps * step_s}
             for steps in (STEPS, 2 * TUNING_STEPS, TUNING_STEPS)
         ]
 
@@ -74,6 +80,11 @@ class Study:
         best["steps"] = STEPS
         return min([best, *(best | {"outer_lr": lr} for lr in OUTER_LRS)], key=loss_of)
 
+    def _link(self):
+        """Returns the link that has R = 100 at the step time of one machine's latest run."""
+        run = self.measure(self.one_machine)
+        return link_for(RATIO, run["parameters"], step_time(run))
+
     def _tune_lr(self, batches):
         base = {"method": "one-worker", "batches": batches, "steps": TUNING_STEPS}
         with ThreadPoolExecutor(2) as pool:
@@ -81,18 +92,19 @@ class Study:
             return min(zip(losses, LRS))[1]
 
 
-def table_row(name, steps, runs, curve):
-    efficiencies = [relative_time(run, curve) for run in runs]
-    efficiency = median_and_range((one.value for one in efficiencies), ".2f")
-    if any(one.bound for one in efficiencies):
-        efficiency += ", including bounds"
+def step_time(one_machine_run):
+    return one_machine_run["time_s"] / ONE_MACHINE_STEPS
+
+
+def table_row(name, steps, runs, curves):
+    """Lists the repetitions in order. Each has its own curve."""
+    efficiencies = map(relative_time, runs, curves)
     return [
         name,
         f"{steps:,}",
-        len(runs),
         median_and_range((run["loss"] for run in runs), ".3f"),
-        median_and_range((run["time_s"] for run in runs), ".0f"),
-        efficiency,
+        ", ".join(f"{run['time_s']:.0f}" for run in runs),
+        ", ".join(summarize([efficiency]) for efficiency in efficiencies),
     ]
 
 
@@ -103,7 +115,7 @@ def main():
         type=int,
         default=0,
         metavar="N",
-        help="run auto, torchft and one machine in turn, N more times (20 minutes each)",
+        help="run one machine, auto and torchft in turn, N more times (20 minutes each)",
     )
     arguments, cache = parse_with_cache(parser, "pretrain")
     if not arguments.report:
@@ -111,27 +123,28 @@ def main():
         os.environ["TACIT_SECRET"] = secrets.token_hex(32)
         corpora.prepare()
 
-    if arguments.repeat:  # the link and the efficiencies depend on this machine's step time
-        cache.expire(rf"batches=\d lr=\S+ steps={STEPS}$")
     study = Study(cache)
     settings = {
+        "One machine": study.one_machine,  # first, because its step time determines the link
         "`auto`": {"method": "auto", "lr": study.lr, "steps": STEPS},
         "torchft": study.tune_torchft(),
-        # A longer run prefers a lower rate than the trials.
-        "One machine": {"method": "one-worker", "lr": study.own_lr / 2, "steps": 5 * TUNING_STEPS},
     }
     for setting in arguments.repeat * list(settings.values()):
-        cache.expire(re.escape(key_of(**setting)))
-        study.measure(setting)
+        study.repeat(setting)
+    doubled = study.synchronous(STEPS)
+    if arguments.repeat:
+        study.repeat(doubled)
 
-    settings["One machine, twice the batch"] = study.synchronous(STEPS)
-    curve = study.ideal_curve()
-    rows = [table_row("Infinitely fast link", STEPS, curve[:1], curve)]
-    for name, setting in settings.items():
-        study.measure(setting)
-        runs = cache.all_results(key_of(**setting))[-REPORTED_RUNS:]
-        rows.append(table_row(name, setting["steps"], runs, curve))
-    print_table(["Method", "Steps", "Runs", "Validation loss", "Seconds", "Efficiency"], rows)
+    curves = [study.ideal_curve(step_time(run)) for run in study.last_runs(study.one_machine)]
+    rows = [
+        table_row("Infinitely fast link", STEPS, [curve[0] for curve in curves], curves),
+        *(
+            table_row(name, setting["steps"], study.last_runs(setting), curves)
+            for name, setting in settings.items()
+        ),
+        table_row("One machine, twice the batch", STEPS, [study.measure(doubled)], curves[-1:]),
+    ]
+    print_table(["Method", "Steps", "Validation loss", "Seconds", "Efficiency"], rows)
 
 
 if __name__ == "__main__":

@@ -44,7 +44,6 @@ class Study:
         # A longer run prefers a lower rate than the trials.
         own_lr = self._tune_lr(batches=1) / 2
         self.one_machine = {"method": "one-worker", "lr": own_lr, "steps": ONE_MACHINE_STEPS}
-        self.doubled_batch = self.synchronous(STEPS) | {"lr": 0.7 * self.lr}
 
     def measure(self, setting):
         def run():
@@ -65,16 +64,11 @@ class Study:
         """Returns the setting in which one machine takes the steps of two on a fast link."""
         return {"method": "one-worker", "batches": 2, "lr": self.lr, "steps": steps}
 
-    def best_synchronous_run(self):
-        """Returns the run of `doubled_batch`, with the better loss of two learning rates."""
-        run = self.measure(self.doubled_batch)
-        return run | {"loss": min(run["loss"], self.measure(self.synchronous(STEPS))["loss"])}
-
     def ideal_curve(self, step_s):
-        runs = {STEPS: self.best_synchronous_run()}
-        for steps in (2 * TUNING_STEPS, TUNING_STEPS):
-            runs[steps] = self.measure(self.synchronous(steps))
-        return [run | {"time_s": steps * step_s} for steps, run in runs.items()]
+        return [
+            self.measure(self.synchronous(steps)) | {"time_s": steps * step_s}
+            for steps in (STEPS, 2 * TUNING_STEPS, TUNING_STEPS)
+        ]
 
     def tune_torchft(self):
         def loss_of(setting):
@@ -137,20 +131,11 @@ def main():
     }
     for setting in arguments.repeat * list(settings.values()):
         study.repeat(setting)
-    if arguments.repeat:
-        study.repeat(study.doubled_batch)
 
     curves = [study.ideal_curve(step_time(run)) for run in study.last_runs(study.one_machine)]
-    rows = [
-        table_row("Infinitely fast link", STEPS, [curve[0] for curve in curves], curves),
-        *(
-            table_row(name, setting["steps"], study.last_runs(setting), curves)
-            for name, setting in settings.items()
-        ),
-        table_row(
-            "One machine, twice the batch", STEPS, [study.best_synchronous_run()], curves[-1:]
-        ),
-    ]
+    rows = [table_row("Infinitely fast link", STEPS, [curve[0] for curve in curves], curves)]
+    for name, setting in settings.items():
+        rows.append(table_row(name, setting["steps"], study.last_runs(setting), curves))
     print_table(["Method", "Steps", "Validation loss", "Seconds", "Efficiency"], rows)
 
 

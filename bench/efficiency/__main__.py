@@ -63,10 +63,7 @@ def count_parameters(names, cache):
     if any("corpora/" in WORKLOADS[name].task for name in names):
         corpora.prepare()
     for name, workload in WORKLOADS.items():
-        if any(
-            name in (selected, WORKLOADS[selected].baselines, WORKLOADS[selected].scales)
-            for selected in names
-        ):
+        if any(name in (selected, WORKLOADS[selected].baselines) for selected in names):
             result = execute(dry_run(workload))
             if "error" in result:
                 sys.exit(
@@ -88,12 +85,7 @@ def main():
                 ratio for ratio in study.workload.ratios if ratio in (arguments.ratios or [ratio])
             ]
             if ratios:
-                yield (
-                    study,
-                    ratios,
-                    study.rows(ratios),
-                    {ratio: study.scaling(ratio) for ratio in ratios if study.workload.scales},
-                )
+                yield study, ratios, study.rows(ratios)
 
     def plan():
         cache.missing.clear()
@@ -110,11 +102,11 @@ def main():
         complete(cache, plan, arguments.jobs)
 
     if arguments.summary:
-        return print_summary((study.name, rows) for study, _, rows, _ in evaluate())
+        return print_summary((study.name, rows) for study, _, rows in evaluate())
     charts = ROOT / "build/efficiency"
     charts.mkdir(parents=True, exist_ok=True)
-    for study, ratios, rows, scaling in evaluate():
-        print_study(study, rows, scaling)
+    for study, ratios, rows in evaluate():
+        print_study(study, rows)
         (charts / f"{study.name}.svg").write_text(
             chart(f"{study.name}, {study.workload.nodes} workers", rows, ratios)
         )

@@ -48,7 +48,7 @@ def mean_efficiency(row):
     return statistics.fmean(value for value, _ in row.efficiencies)
 
 
-def print_study(study, rows, scaling):
+def print_study(study, rows):
     workload = study.workload
     print(f"\n## {study.name}: {workload.nodes} workers, {workload.steps} steps\n")
     for method, ((lr, *_), tuned) in study.lrs.items():
@@ -62,11 +62,6 @@ def print_study(study, rows, scaling):
         f"{run['time_s']:.0f} s: {run['loss']:.3f}" for run in study.references[0] if succeeded(run)
     )
     print("* Reference loss of the first seed:", ", ".join(reference) or "missing")
-    for ratio, times in scaling.items():
-        print(
-            f"* Time of auto to its final loss in {workload.scales}, as a fraction of the time "
-            f"there, R = {ratio}: {summarize(times)}"
-        )
     print(
         "\n| R | method | seeds | loss | seconds | efficiency | setting |\n| --: | --- | --: | "
         "--: | --: | --: | --- |"

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from runs import Request
-from workloads import BASELINES, SCALING_LENGTHS, SEEDS, STEP_S
+from workloads import BASELINES, SEEDS, STEP_S
 
 SYNCHRONOUS, AUTO = "--method parallel", "--method auto"
 
@@ -255,20 +255,3 @@ class Study:
                     self.row(row.method, row.flags, ratio, ready=final) for row in ranking[:2]
                 ] + ranking[2:]
         return rows
-
-    def scaling(self, ratio):
-        """Returns, per seed, the fraction of the time in which `auto` reaches its final loss with
-        fewer workers.
-        """
-        fewer = Study(self.workload.scales, self.workloads, self.cache)
-        times = [
-            relative_time(
-                fewer.measure("auto", AUTO, ratio, seed),
-                [
-                    self.measure("auto", AUTO, ratio, seed, length=length)
-                    for length in SCALING_LENGTHS
-                ],
-            )
-            for seed in SEEDS
-        ]
-        return [time for time in times if time and time.value > 0]

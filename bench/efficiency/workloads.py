@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 
 STEP_S = 0.02
 SEEDS = (0, 1, 2)
-SCALING_LENGTHS = (0.7, 1, 1.4)  # multiples of a workload's steps
 
 
 @dataclass(frozen=True)
@@ -20,7 +19,6 @@ class Workload:
     seeds: tuple[int, ...] = SEEDS
     reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
-    scales: str = ""  # the workload with fewer workers whose final loss is the target
     same_batch_as: str = ""  # the workload whose synchronous runs also apply to this one
     # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the
     # model.
@@ -167,26 +165,5 @@ WORKLOADS = {
     "cnn": CNN,
     "cnn-non-iid": replace(
         CNN, task="cnn(batch=16,augment=true,partition=dirichlet,data=cifar10(path=data/cifar10))"
-    ),
-    "workers": replace(
-        TRANSFORMER,
-        nodes=16,
-        steps=1000,
-        lrs=(0.006, 0.009, 0.014),
-        ratios=(30,),
-        baselines="",
-        reference_lengths=(0.25, 0.5, 0.7, 1),
-        scales="transformer",
-    ),
-    "transformer-1m": replace(
-        TRANSFORMER,
-        task="transformer(width=200,batch=8,context=32,data=characters(path=data/wikitext-2))",
-        lrs=(0.0006, 0.0012, 0.0024),
-        ratios=(300,),
-        cpu_s=0.052,
-        overhead_s=60,
-        seeds=SEEDS[:1],
-        reference_lengths=(0.25, 0.5, 0.7, 1),
-        baselines="",
     ),
 }

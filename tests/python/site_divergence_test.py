@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 import tacit.torch
-from tacit.torch._replica._checksums import _weighted_sum, model_checksum
+from tacit.torch._replica import _checksums
 
 
 def train_with_fault(directory, steps_after_faults, is_faulty=False, **options):
@@ -81,11 +81,19 @@ def test_a_second_flipped_bit_fails_all_sites_which_can_still_save(cluster):
 
 
 @pytest.mark.parametrize("first", [0, 7_000_000_000])
-def test_the_checksum_follows_its_definition(first):
-    bits = random.Random(0).choices(range(-(2**31), 2**31), k=100_000)
-    span = range(first, first + len(bits))
-    expected = sum((2 * index + 1) * word for index, word in zip(span, bits))
+@pytest.mark.parametrize("chunk_size", [1, 999, 1000, 7000, 10**6])
+@pytest.mark.parametrize("code", ["_host_checksums", "_device_checksums"])
+def test_the_checksums_follow_their_definition(first, chunk_size, code, monkeypatch):
+    monkeypatch.setattr(_checksums, "_host_checksums", getattr(_checksums, code))
+    monkeypatch.setattr(_checksums, "_DEVICE_PIECE", 3000)
+    starts = range(first, first + 20_000, chunk_size)
+    owned = range(first + 2000, first + 18_500)
+    bits = random.Random(0).choices(range(-(2**31), 2**31), k=len(owned))
+    expected = len(starts) * [0]
+    for index, word in zip(owned, bits):
+        expected[(index - first) // chunk_size] += (2 * index + 1) * word
+
+    sums = torch.zeros(len(starts), dtype=torch.int64)
     values = torch.tensor(bits, dtype=torch.int32).view(torch.float32)
-    assert int(model_checksum(span, values)) % 2**64 == expected % 2**64
-    on_accelerator = _weighted_sum(span, values.view(torch.int32))
-    assert int(on_accelerator) % 2**64 == expected % 2**64
+    _checksums.add_model_checksums(sums, starts, owned, values)
+    assert [one % 2**64 for one in sums.tolist()] == [one % 2**64 for one in expected]

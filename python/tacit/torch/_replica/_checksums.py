@@ -1,13 +1,16 @@
 """Compares tensors without sending them."""
 
 import ctypes
+import itertools
 
 import torch
 
 from ..._ffi._native import library
-from ._flat import PIECE, part, pieces
+from ._flat import part, pieces
 
-_HOST_PIECE = 1 << 15  # elements, so that the temporaries stay in the CPU's cache
+# In elements. On the host, the temporaries stay in the cache.
+_HOST_PIECE = 1 << 15
+_DEVICE_PIECE = 1 << 22
 
 
 def checksum(tensor: torch.Tensor) -> int:
@@ -16,21 +19,49 @@ def checksum(tensor: torch.Tensor) -> int:
     if len(data) % 8 or data.storage_offset() % 8:
         data = torch.nn.functional.pad(data, (0, -len(data) % 8))  # the copy is aligned
     words = data.view(torch.int64) if len(data) else data
-    return int(_weighted_sum(range(len(words)), words)) % (1 << 64)
-
-
-def model_checksum(span: range, values: torch.Tensor) -> torch.Tensor:
-    """Return `tacit_checksum` of the contiguous elements `span` of a model, on their device."""
-    if values.is_cpu:
-        unsigned = library.tacit_checksum(span.start, len(span), values.data_ptr())
-        return torch.tensor(ctypes.c_int64(unsigned).value, device="cpu")
-    return _weighted_sum(span, values.view(torch.int32))
-
-
-def _weighted_sum(span: range, words: torch.Tensor) -> torch.Tensor:
-    """The weights are odd, so that the products lose no bits."""
+    span = range(len(words))
     total = torch.zeros((), dtype=torch.int64, device=words.device)
-    for piece in pieces(span, _HOST_PIECE if words.is_cpu else PIECE):
-        weights = torch.arange(2 * piece.start + 1, 2 * piece.stop + 1, 2, device=words.device)
-        total += weights.mul_(part(words, span, piece)).sum()
-    return total
+    for piece in pieces(span, _HOST_PIECE if words.is_cpu else _DEVICE_PIECE):
+        total += _weighted(piece, part(words, span, piece)).sum()
+    return int(total) % (1 << 64)
+
+
+def add_model_checksums(
+    sums: torch.Tensor, starts: range, span: range, values: torch.Tensor
+) -> None:
+    """Add `tacit_checksum` of a model's elements to the sums of the chunks that contain them.
+
+    The number of device operations does not depend on the number of chunks.
+
+    Args:
+        sums: One integer for each chunk, on the device of `values`.
+        starts: The first element of each chunk.
+        span: The elements to add.
+        values: Their contiguous values.
+    """
+    checksums_of = _host_checksums if values.is_cpu else _device_checksums
+    for piece in pieces(span, _DEVICE_PIECE):
+        first = (piece.start - starts.start) // starts.step
+        cuts = range(starts[first] + starts.step, piece.stop, starts.step)
+        sums[first : first + len(cuts) + 1].add_(
+            checksums_of(piece, part(values, span, piece), cuts)
+        )
+
+
+def _host_checksums(span: range, values: torch.Tensor, cuts: range) -> torch.Tensor:
+    unsigned = [
+        library.tacit_checksum(start, stop - start, values[start - span.start :].data_ptr())
+        for start, stop in itertools.pairwise([span.start, *cuts, span.stop])
+    ]
+    return torch.tensor([ctypes.c_int64(one).value for one in unsigned], device="cpu")
+
+
+def _device_checksums(span: range, values: torch.Tensor, cuts: range) -> torch.Tensor:
+    totals = _weighted(span, values.view(torch.int32)).cumsum_(0)
+    before_cuts = totals[cuts.start - span.start - 1 : -1 : cuts.step]
+    return torch.cat([totals.new_zeros(1), before_cuts, totals[-1:]]).diff()
+
+
+def _weighted(span: range, words: torch.Tensor) -> torch.Tensor:
+    """The weights are odd, so that the products lose no bits."""
+    return torch.arange(2 * span.start + 1, 2 * span.stop + 1, 2, device=words.device).mul_(words)

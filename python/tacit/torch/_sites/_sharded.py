@@ -18,7 +18,7 @@ from .._device import _staging
 from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import MAX_BLOCK_SIZE, Term
 from .._device._update import Matrix, Piece, Update
-from .._replica._checksums import model_checksum
+from .._replica._checksums import add_model_checksums
 from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
 from .._replica._ranks import Ranks
 from .._replica._waves import Wave, plan_waves
@@ -114,11 +114,10 @@ class ShardedState:
 
     def checksums(self, span: range, chunk_size: int) -> torch.Tensor:
         """Implement `tacit_storage.checksums`. Each rank reads only its own part."""
-        chunks = list(pieces(span, chunk_size))
-        sums = torch.zeros(len(chunks), dtype=torch.int64, device=self._device)
-        for index, chunk in enumerate(chunks):
-            for owned in self._owned(chunk):
-                sums[index].add_(model_checksum(owned, self._part(self._shared, owned)))
+        starts = span[::chunk_size]
+        sums = torch.zeros(len(starts), dtype=torch.int64, device=self._device)
+        for owned in self._owned(span):
+            add_model_checksums(sums, starts, owned, self._part(self._shared, owned))
         return self._ranks.sum(_to_host(sums))
 
     def read(self, span: range, values: torch.Tensor | None) -> None:

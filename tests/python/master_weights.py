@@ -73,13 +73,15 @@ def train(location, method="local", explicit=False):
     return history
 
 
-def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1):
+def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, freezes=False):
     """Return the final model of a script that keeps the master weights of a plain optimizer.
 
     It copies them "within" the step, "after" it, or "never". Both layers start with equal values.
     """
     torch.manual_seed(rank())
     model = torch.nn.Sequential(torch.nn.LayerNorm(4), torch.nn.LayerNorm(4))
+    if freezes:
+        model.append(torch.nn.PReLU(4).requires_grad_(False))
     model.to(getattr(torch, dtype))
     masters = {p: p.detach().to(torch.float32, copy=True) for p in model.parameters()}
     optimizer = torch.optim.SGD(list(masters.values())[::order], 0.01)
@@ -94,7 +96,7 @@ def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1):
     with make_site(model, optimizer, tacit.LocalSGD(period=4), **options):
         for _ in range(9):
             for p, master in masters.items():
-                master.grad = p.detach() + torch.randn(4)
+                master.grad = p.detach() + torch.randn(4) if p.requires_grad else None
             optimizer.step()
             if when == "after":
                 copy()

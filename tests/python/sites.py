@@ -226,7 +226,7 @@ def train_master_weights(directory, location, index, **options):
 
 def try_unsupported_layouts(directory, **options):
     """Return the errors for two ranks with different layers, with shards on one rank each, and
-    without DDP.
+    without DDP, also with master weights.
     """
     import torch
     import torch.distributed as dist
@@ -234,11 +234,14 @@ def try_unsupported_layouts(directory, **options):
 
     import tacit.torch
 
-    def error_of(model):
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    def error_of(model, has_masters=False):
+        weights = [p.detach().clone() if has_masters else p for p in model.parameters()]
+        optimizer = torch.optim.SGD(weights, 0.1)
         try:
             with tacit.torch.Site(model, optimizer, batch_size=1, **options):
                 model(torch.full((4,), float(dist.get_rank()))).sum().backward()
+                for weight, parameter in zip(weights, model.parameters()):
+                    weight.grad = parameter.grad
                 optimizer.step()
         except tacit.ConfigError as error:
             return str(error)
@@ -249,6 +252,7 @@ def try_unsupported_layouts(directory, **options):
         error_of(torch.nn.Linear(4, 4 + dist.get_rank())),
         error_of(fully_shard(torch.nn.Linear(4, 4), mesh=mesh["shard"])),
         error_of(torch.nn.Linear(4, 4)),
+        error_of(torch.nn.Linear(4, 4), has_masters=True),
     ]
 
 

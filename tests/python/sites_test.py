@@ -500,12 +500,11 @@ def test_another_release_is_refused(cluster, tmp_path, monkeypatch):
 def test_unsupported_layouts_are_refused_on_all_ranks(cluster):
     results = cluster.add("a", ranks=2, program="sites.try_unsupported_layouts").result()
     assert results, cluster.describe()
-    for stages, partial, unwrapped in results:
-        assert (
-            "pipeline" in stages
-            and "only some ranks" in partial
-            and "DistributedDataParallel" in unwrapped
-        )
+    for stages, partial, unwrapped, with_masters in results:
+        assert "pipeline" in stages
+        assert "only some ranks" in partial
+        assert "DistributedDataParallel" in unwrapped
+        assert with_masters == unwrapped
 
 
 def test_warns_of_sites_with_identical_batches_or_different_buffers(cluster):

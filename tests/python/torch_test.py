@@ -512,9 +512,9 @@ class TestTraining:
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
-@pytest.mark.parametrize("has_backend", [False, True])
-def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, dtype):
-    options = {"has_backend": has_backend, "dtype": dtype}
+@pytest.mark.parametrize(("has_backend", "freezes"), [(False, False), (True, False), (True, True)])
+def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, freezes, dtype):
+    options = {"has_backend": has_backend, "freezes": freezes, "dtype": dtype}
     within, after = job.run_all(
         [["master_weights.train_and_copy", options | {"when": w}] for w in ("within", "after")], 2
     )

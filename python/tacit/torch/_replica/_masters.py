@@ -246,31 +246,35 @@ class MasterWeights:
         self._state_counts = self._count_state()
 
     def _find_in_groups(self) -> Tensors:
-        optimized = optimized_parameters(self._optimizer)
-        optimized_ids = set(map(id, optimized))
+        optimized = {id(p): p for p in optimized_parameters(self._optimizer)}
         parameter_ids = set(map(id, self._parameters.values()))
-        candidates = [p for p in optimized if id(p) not in parameter_ids]
-        missing = (
-            {name: p for name, p in self._parameters.items() if id(p) not in optimized_ids}
-            if candidates
-            else {}
-        )
-        known = {name: master for name, master in self.tensors.items() if name in missing}
-        if set(map(id, known.values())) == set(map(id, candidates)):
-            self._check_known(known, missing)
-            return known
-        matches = _match(missing, candidates, 0)
-        unmatched = (p for name, p in missing.items() if name not in matches)
+        candidates = {key: p for key, p in optimized.items() if key not in parameter_ids}
+        if not candidates:
+            return {}
+        missing = {name: p for name, p in self._parameters.items() if id(p) not in optimized}
+        known = {
+            name: master
+            for name, master in self.tensors.items()
+            if name in missing and id(master) in candidates
+        }
+        self._check_known(known, missing)
+        for master in known.values():
+            del candidates[id(master)]
+        unknown = {name: p for name, p in missing.items() if name not in known}
+        matches = _match(unknown, candidates.values(), 0)
+        unmatched = (p for name, p in unknown.items() if name not in matches)
         if len(matches) < len(candidates) and any(p.element_size() < 4 for p in unmatched):
             raise self._mismatch()
-        return matches
+        return {**known, **matches}
 
     def _check_known(self, known: Tensors, parameters: Tensors) -> None:
         """The matches must not change, because a job's model may have been loaded through them."""
         if _all_equal([(known[name], parameters[name]) for name in known]):
             return
         may_be_chance = len(known) < len(parameters)  # as for a zero bias outside of the model
-        are_swapped = len(_match(parameters, known.values(), 0)) == len(known)
+        are_swapped = all(
+            any(_is_master(master, p, 0) for master in known.values()) for p in parameters.values()
+        )
         if may_be_chance or are_swapped:
             raise self._mismatch()
         self._is_copied_later = True

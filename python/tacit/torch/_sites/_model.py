@@ -220,7 +220,8 @@ class SiteModel(Model):
         if self._has_stepped or self._ranks.size == 1:
             return
         self._has_stepped = True
-        replicated = [p for p in self._replica.parameters.values() if not hasattr(p, "device_mesh")]
+        # The script may not have copied its master weights to the parameters yet.
+        replicated = [p for p in self._replica.weights().values() if not hasattr(p, "device_mesh")]
         if not self._ranks.agree(list(map(checksum, replicated))):
             raise ConfigError(
                 "the ranks of this site have different weights after a step. tacit only connects "

@@ -194,6 +194,7 @@ def sharded(shape, is_wide):
     )
     for module in (model[0], model):
         fully_shard(module, mesh=mesh)
+    assert fully_shard.state(model)
     if is_wide:
         train(model, adam(model.parameters()), range(60))
         return summary(model)
@@ -435,10 +436,13 @@ def unsupported(case):
         tacit.torch.Site(module, optimizer, batch_size=8)
     elif case == "shapes":
         module = nn.Linear(10, 3 + dist.get_rank())
-    elif case == "options":
+    elif case in ("options", "later options"):
         optimizer.param_groups[0]["weight_decay"] = dist.get_rank()
     elif case == "resume" and dist.get_rank() == 0:
         optimizer.state[module[0].bias]["momentum_buffer"] = torch.zeros(16)
+    if case == "later options":
+        first = DistributedDataParallel(make_model())
+        train(first, make_optimizer(first), range(1))
     model = module if case == "no ddp" else DistributedDataParallel(module)
     for step in range(20):
         loss_of(module if case == "bypass" else model, step).backward()
@@ -457,6 +461,7 @@ def unsupported(case):
         ("shapes", "other shapes"),
         ("resume", "--share"),
         ("options", "weight_decay is [0.0"),
+        ("later options", "weight_decay is [0.0"),
         ("no ddp", "no optimizer gets gradients through"),
         ("bypass", "no optimizer gets gradients through"),
         ("manual", "without passing them to a torch.optim.Optimizer"),

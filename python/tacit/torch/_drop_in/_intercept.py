@@ -244,11 +244,12 @@ def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
     original = getattr(owner, name)
 
     def replace(replacement: _Function) -> None:
-        # With the attributes of an earlier wrapper, PyTorch 2.6 would call that one instead.
-        @functools.wraps(original, updated=())
+        @functools.wraps(original)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs)
 
+        # PyTorch 2.6 would follow this attribute of an earlier wrapper, and bypass the new one.
+        vars(wrapper).pop("_torchdynamo_orig_callable", None)
         setattr(owner, name, _uncompiled(wrapper))
 
     return replace

@@ -82,6 +82,7 @@ class Training:
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
         self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
+        self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._parts: list[Part] = []
         self._unattached: dict[int, int] = {}  # the checksums of parameters with gradients
         self._unattached_steps = 0
@@ -229,7 +230,8 @@ class Training:
         ids &= {key for model in models.values() for key in model.parameters}
         replica = PartialReplica(list(models), optimizer, ids)
         if not self.usage.step:
-            self._compare_optimizers(optimizer)
+            self._check_resumed_state(optimizer)
+        self._compare_options(optimizer)
         if copy_weights(self.collectives, list(replica.weights().values())):
             replica.update_parameters()
             if not self.usage.step:
@@ -253,14 +255,14 @@ class Training:
             votes = self.collectives.gather("a new model", [one in used for one in self._parts])
             self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
 
-    def _compare_optimizers(self, optimizer: Optimizer) -> None:
+    def _check_resumed_state(self, optimizer: Optimizer) -> None:
         states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
         steps = max((int(state.get("step", 1)) for state in states), default=0)
         lrs = learning_rates(optimizer)
         network = self.collectives.network
-        reports = self.collectives.gather("the first step", [steps, lrs, _options_of(optimizer)])
-        first_steps, first_lrs, first_options = reports[0]
-        for rank, (steps, lrs, options) in enumerate(reports):
+        reports = self.collectives.gather("the first step", [steps, lrs])
+        first_steps, first_lrs = reports[0]
+        for rank, (steps, lrs) in enumerate(reports):
             if steps != first_steps:
                 raise ConfigError(
                     f"{network.name(0)} and {network.name(rank)} resume from different states of "
@@ -272,7 +274,16 @@ class Training:
                     f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
                     f"resume from the same state. {_SHARE_HINT}"
                 )
-            for key, first in first_options.items():
+
+    def _compare_options(self, optimizer: Optimizer) -> None:
+        """Compare them only once, because a scheduler that changes them may lag on some sites."""
+        if optimizer in self._compared:
+            return
+        self._compared.add(optimizer)
+        network = self.collectives.network
+        reports = self.collectives.gather("an optimizer's first step", _options_of(optimizer))
+        for rank, options in enumerate(reports):
+            for key, first in reports[0].items():
                 if not are_close(options[key], first):
                     raise ConfigError(
                         f"the optimizer's {key} is {first} on {network.name(0)}, but "

@@ -604,7 +604,8 @@ class SilentSites : public testing::Test {
     members_.set_generation({2, started, ""});
     members_.mark_started(round_base(2) + 1);
     members_.set_generation({3, announced, ""});
-    coordinator_.take_over("the coordinator has failed", 0);
+    coordinator_ = &control_plane_.lead("the coordinator has failed");
+    control_plane_.set_elastic(true);
   }
   ControlChannel& connect(int rank, ConnectionKind purpose = ConnectionKind::control) {
     auto client = std::make_unique<FakeStream>(network_, loop_, rank);
@@ -614,7 +615,7 @@ class SilentSites : public testing::Test {
     hello.rank = static_cast<std::uint32_t>(rank);
     hello.size = static_cast<std::uint32_t>(members_.size());
     hello.purpose = purpose;
-    coordinator_.accept({std::move(server), hello, ""});
+    control_plane_.accept({std::move(server), hello, ""});
     const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
     return channels_.emplace_back(std::move(client), ignore);
   }
@@ -623,7 +624,11 @@ class SilentSites : public testing::Test {
   FakeNetwork network_{clock_, Key(0)};
   VirtualLoop loop_{clock_, [] {}};
   Membership members_{2, 5, {}, true};
-  Coordinator coordinator_{loop_, members_, {10, 300, 1}};
+  DialResult probe_result_;
+  ControlPlane control_plane_{loop_, members_, {10, 300, 1}, [this](int, ConnectionKind, const auto& done) {
+                                loop_.post([this, done] { done(std::exchange(probe_result_, {})); });
+                              }};
+  Coordinator* coordinator_ = nullptr;
   std::deque<ControlChannel> channels_;
 };
 
@@ -647,11 +652,34 @@ TEST_F(SilentSites, AreAwaitedWithoutBusyWaiting) {
   clock_.run_until(3);
   connect(1);
   clock_.run_until(3.5);  // a busy loop would stop the virtual clock
-  EXPECT_TRUE(coordinator_.is_recovering());
+  EXPECT_TRUE(coordinator_->is_recovering());
 
   silent.send(MessageType::heartbeat, pack(Status{}));
   clock_.run_until(4);
-  EXPECT_FALSE(coordinator_.is_recovering());
+  EXPECT_FALSE(coordinator_->is_recovering());
+}
+
+TEST_F(SilentSites, AreDroppedSoonerIfTheirPortIsClosed) {
+  take_over({2, 0, 1, 3, 4}, {2, 0, 1, 3, 4});
+  for (const int rank : {0, 1, 3, 4}) connect(rank);
+  const auto send_heartbeats_until = [this](double end_s) {
+    while (clock_.now() < end_s) {
+      for (ControlChannel& channel : channels_) channel.send(MessageType::heartbeat, pack(Status{}));
+      clock_.run_until(std::min(end_s, clock_.now() + 0.1));
+    }
+  };
+  send_heartbeats_until(1);
+
+  channels_.pop_back();
+  send_heartbeats_until(3.9);
+  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1, 3, 4}));
+  send_heartbeats_until(4.1);
+  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1, 3}));
+
+  probe_result_.has_exited = true;
+  channels_.pop_back();
+  send_heartbeats_until(4.7);
+  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1}));
 }
 
 }  // namespace

@@ -307,7 +307,8 @@ class Client final : public ControlEndpoint {
         queue_goodbye();
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
-      case MessageType::introduction: return record_members(unpack<std::vector<RankInfo>>(text));
+      case MessageType::roster: return record_members(unpack<std::vector<RankInfo>>(text));
+      case MessageType::introduction:
       case MessageType::fragment:
       case MessageType::contribution: break;
     }

@@ -296,7 +296,7 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   members_.set_member(joining_rank);
   // While a site waits for a majority, others may ask it for their former ranks.
   if (members_.is_open() && is_recovering())
-    state(rank).channel->send(MessageType::introduction, pack(response.all));
+    state(rank).channel->send(MessageType::roster, pack(response.all));
   state(rank).join_request = {part.round, part.kind, pack(joining_rank)};
   if (members_.admission() == Membership::Admission::immediate) return continue_without({}, "");
   members_.set_admission(Membership::Admission::requested);
@@ -340,6 +340,7 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
     case MessageType::digest:
     case MessageType::fragment:
     case MessageType::members:
+    case MessageType::roster:
     case MessageType::result: break;
   }
   tacit::fail("it sent a message type reserved for the coordinator");

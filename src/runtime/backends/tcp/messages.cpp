@@ -68,6 +68,7 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::site_report:
     case MessageType::introduction:
     case MessageType::failed: return std::size_t{1} << 16;
+    case MessageType::roster:
     case MessageType::members: return std::size_t{1} << 24;
     case MessageType::fragment: return std::size_t{1} << 13;
     case MessageType::bye: break;

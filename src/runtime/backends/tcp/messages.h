@@ -27,7 +27,8 @@ enum class MessageType : std::uint32_t {
   bye,            // the last message; may name the next coordinator
   members,        // from the coordinator: a new Generation
   site_report,    // a SiteReport, which the coordinator forwards to all other sites
-  introduction,   // to the coordinator: the RankInfo of a site that is about to join; from it: all of them
+  introduction,   // to the coordinator: the RankInfo of a site that is about to join
+  roster,         // from the coordinator: every RankInfo, for a joining site that must wait for a majority
   fragment,       // of a message on a PeerConnection
 };
 

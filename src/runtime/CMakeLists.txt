@@ -37,7 +37,11 @@ target_link_options(tacit_c PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOUR
 if(NOT TACIT_SANITIZE)  # the executable provides the sanitizer's runtime
   target_link_options(tacit_c PRIVATE LINKER:--no-undefined)
 endif()
-set_target_properties(tacit_c PROPERTIES SOVERSION 10 LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
+set(c_header ${PROJECT_SOURCE_DIR}/include/tacit/tacit.h)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${c_header})
+file(STRINGS ${c_header} abi_definition REGEX "^#define TACIT_ABI ")
+string(REGEX MATCH "[0-9]+" abi "${abi_definition}")
+set_target_properties(tacit_c PROPERTIES SOVERSION ${abi} LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
   LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/src)
 
 include(CMakePackageConfigHelpers)

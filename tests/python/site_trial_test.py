@@ -20,6 +20,8 @@ from sites import wait_until
 # As in /proc/net/tcp and tcp6.
 LOOPBACK = {"0100007F", "00000000000000000000000001000000"}
 LISTENING = "0A"
+# The gradient of a few samples can be four times as long as the last, which would log a warning.
+BATCH_SIZE = 256
 
 
 def listening_addresses(pid):
@@ -39,7 +41,8 @@ def make_site(**options):
     torch.manual_seed(os.getpid())  # sites with equal batches would rightly warn
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    return model, optimizer, tacit.torch.Site(model, optimizer, batch_size=4, steps=20, **options)
+    site = tacit.torch.Site(model, optimizer, batch_size=BATCH_SIZE, steps=20, **options)
+    return model, optimizer, site
 
 
 def train(directory=None, **options):
@@ -52,7 +55,7 @@ def train(directory=None, **options):
         pids.append(re.search(r"PPid:\s+(\d+)", agent_status)[1])
     print("listening", json.dumps([one for pid in pids for one in listening_addresses(pid)]))
     with site:
-        get_batch = site.shard(lambda: torch.randn(4, 4))
+        get_batch = site.shard(lambda: torch.randn(BATCH_SIZE, 4))
         while not site.finished:
             optimizer.zero_grad()
             model(get_batch()).square().mean().backward()

@@ -12,9 +12,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 os.environ.setdefault("TACIT_PROGRAM", str(ROOT / "build/ci/tacit"))
 os.environ.setdefault("TACIT_LIBRARY", str(ROOT / "build/ci/src/libtacit_c.so"))
-if "PYTHONPATH" not in os.environ:
-    os.environ["PYTHONPATH"] = str(ROOT / "python")
-    sys.path.insert(0, os.environ["PYTHONPATH"])
+sys.path[:0] = os.environ.setdefault("PYTHONPATH", str(ROOT / "python")).split(os.pathsep)
 
 os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
 if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/usr/lib/"):

@@ -14,6 +14,7 @@ constexpr double max_record_steps = 256;
 constexpr std::size_t timed_steps = 9;
 
 // A site whose batch is incompatible with the job's gets no part, because it fails when it reads the record.
+// That check, `_check_batch` in python/tacit/torch/_sites/_site_job.py, must have the same condition.
 std::vector<StepReport> without_other_batches(std::vector<StepReport> reports, const tacit_batch& job) {
   const auto is_divided = [](const tacit_batch& one) { return one.micro_batches > 1 || one.groups > 1; };
   for (StepReport& report : reports) {

@@ -364,7 +364,10 @@ def _check_options(script: Script) -> None:
 
 
 def _check_batch(own: _native.Batch, job: _native.Batch, coordinator: str) -> None:
-    """Raise ConfigError unless both sites divide the same batch, or neither divides its own."""
+    """Raise ConfigError unless both sites divide the same batch, or neither divides its own.
+
+    The coordinator gives no part to a site that fails this check; see `without_other_batches`.
+    """
 
     def describe(batch: _native.Batch) -> str:
         if max(batch.micro_batches, batch.groups) == 1:

@@ -103,8 +103,8 @@ def table_row(name, steps, runs, curves):
         name,
         f"{steps:,}",
         median_and_range((run["loss"] for run in runs), ".3f"),
-        ", ".join(f"{run['time_s']:.0f}" for run in runs),
-        ", ".join(summarize([efficiency]) for efficiency in efficiencies),
+        "<br>".join(f"{run['time_s']:.0f}" for run in runs),
+        "<br>".join(summarize([efficiency]) for efficiency in efficiencies),
     ]
 
 

@@ -73,17 +73,19 @@ def train(location, method="local", explicit=False):
     return history
 
 
-def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, freezes=False):
+def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, frozen=None):
     """Return the final model of a script that keeps the master weights of a plain optimizer.
 
-    It copies them "within" the step, "after" it, or "never". Both layers start with equal values.
+    It copies them "within" the step, "after" it, or "never". All layers start with equal values.
+    A `frozen` first layer has "all" of its master weights, "some" or "none".
     """
     torch.manual_seed(rank())
     model = torch.nn.Sequential(torch.nn.LayerNorm(4), torch.nn.LayerNorm(4))
-    if freezes:
-        model.append(torch.nn.PReLU(4).requires_grad_(False))
+    if frozen:
+        model.insert(0, torch.nn.LayerNorm(4).requires_grad_(False))
     model.to(getattr(torch, dtype))
-    masters = {p: p.detach().to(torch.float32, copy=True) for p in model.parameters()}
+    parameters = list(model.parameters())[{"some": 1, "none": 2}.get(frozen, 0) :]
+    masters = {p: p.detach().to(torch.float32, copy=True) for p in parameters}
     optimizer = torch.optim.SGD(list(masters.values())[::order], 0.01)
 
     def copy(*_):
@@ -100,4 +102,4 @@ def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, freezes=F
             optimizer.step()
             if when == "after":
                 copy()
-    return values_of(model)
+    return values_of(model[-2:])

@@ -512,25 +512,42 @@ class TestTraining:
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
-@pytest.mark.parametrize(("has_backend", "freezes"), [(False, False), (True, False), (True, True)])
-def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, freezes, dtype):
-    options = {"has_backend": has_backend, "freezes": freezes, "dtype": dtype}
-    within, after = job.run_all(
-        [["master_weights.train_and_copy", options | {"when": w}] for w in ("within", "after")], 2
-    )
-    assert within == after == 2 * after[:1]
+@pytest.mark.parametrize("has_backend", [False, True])
+def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, dtype):
+    options = {"has_backend": has_backend, "dtype": dtype}
+    cases = [
+        ["master_weights.train_and_copy", options | {"when": when, "frozen": frozen}]
+        for when in ("within", "after")
+        for frozen in (None, "all", "none")
+    ]
+    results = job.run_all(cases, 2)
+    assert results == len(cases) * [2 * results[0][:1]]
 
 
-@pytest.mark.parametrize(("when", "order"), [("within", -1), ("after", -1), ("never", 1)])
-def test_master_weights_that_are_swapped_or_never_copied_are_an_error(when, order):
+@pytest.mark.parametrize(
+    ("when", "order", "frozen"),
+    [("within", -1, None), ("after", -1, None), ("never", 1, None), ("within", 1, "some")],
+)
+def test_master_weights_that_are_swapped_or_never_copied_are_an_error(when, order, frozen):
     with pytest.raises(RuntimeError, match=r"ConfigError.*in the model's order"):
-        job.run("master_weights.train_and_copy", 1, when=when, order=order)
+        job.run("master_weights.train_and_copy", 1, when=when, order=order, frozen=frozen)
+
+
+def test_a_master_weight_may_keep_the_value_that_others_have_started_with():
+    adapters = torch.nn.ParameterList([torch.zeros(2, dtype=torch.bfloat16) for _ in range(2)])
+    used, unused = (p.detach().float() for p in adapters)
+    optimizer = torch.optim.SGD([used, unused])
+    masters = MasterWeights(optimizer, adapters, dict(adapters.named_parameters()), None)
+    masters.before_step()
+    used += 1
+    masters.refresh()
+    assert masters.tensors["0"] is used
 
 
 def test_a_tensor_that_matches_by_chance_does_not_overwrite_a_parameter():
-    backbone = dict(torch.nn.LayerNorm(2).named_parameters())
+    model = torch.nn.LayerNorm(2)
     bias = torch.zeros(2)
-    masters = MasterWeights(torch.optim.SGD([bias]), backbone, None)
+    masters = MasterWeights(torch.optim.SGD([bias]), model, dict(model.named_parameters()), None)
     bias += 1
     with pytest.raises(ConfigError, match="If they are not master weights"):
         masters.refresh()
@@ -540,7 +557,7 @@ def test_a_tensor_that_matches_by_chance_does_not_overwrite_a_parameter():
 def test_a_replaced_tensor_is_not_mistaken_for_the_master_weight(replaces_masters):
     model = torch.nn.ParameterList([torch.ones(2, dtype=torch.bfloat16)])
     optimizer = MasterSGD(model, "attributes")
-    masters = MasterWeights(optimizer, dict(model.named_parameters()), None)
+    masters = MasterWeights(optimizer, model, dict(model.named_parameters()), None)
     for _ in range(100):
         # One step is too small to change a bfloat16 weight.
         model[0].grad = torch.full_like(model[0], 0.002)

@@ -90,6 +90,22 @@ def _match(
     return matches
 
 
+def _masters_of_frozen(optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> set[int]:
+    """Return the identities of the frozen parameters' master weights, if all parameters have one.
+
+    They may equal trainable parameters, as the initial weights of normalization layers do.
+    """
+    parameters = dict(model.named_parameters())
+    parameter_ids = set(map(id, parameters.values()))
+    candidates = [p for p in optimized_parameters(optimizer) if id(p) not in parameter_ids]
+    if len(candidates) < len(parameters):
+        return set()
+    matches = _match(parameters, candidates, 0)
+    if len(matches) < len(parameters):
+        return set()
+    return {id(matches[name]) for name, p in parameters.items() if not p.requires_grad}
+
+
 def _nested_tensors(value: object) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
@@ -108,15 +124,18 @@ class MasterWeights:
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
+        model: torch.nn.Module,
         parameters: Tensors,
         explicit: Mapping[torch.Tensor, torch.Tensor] | None,
     ) -> None:
         self._optimizer, self._parameters, self._explicit = optimizer, parameters, explicit
         self._had_state = bool(optimizer.state)  # from its constructor or a checkpoint
+        self._of_frozen = _masters_of_frozen(optimizer, model)
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
         self._is_copied_later = False  # to the parameters, by the script after `step` returns
+        self._sums_before_step: list[torch.Tensor] = []  # of the parameters
         self._find()
         # Those of a checkpoint may equal the parameters only after the first step.
         self._state_counts: tuple[int, int] | None = None
@@ -130,12 +149,14 @@ class MasterWeights:
         ):
             self._find()
 
-    def check_copied(self) -> None:
-        """Before a step, raise ConfigError if the script's own copying contradicts the matches.
+    def before_step(self) -> None:
+        """Raise ConfigError if the script's own copying contradicts the matches.
 
         That can happen with parameters that have started with equal values.
         """
-        if self._is_copied_later and not self._equal_parameters():
+        if not self._is_copied_later:
+            self._sums_before_step = self._sum_parameters()
+        elif not self._equal_parameters():
             raise self._mismatch()
 
     def check_explicit(self) -> None:
@@ -195,6 +216,9 @@ class MasterWeights:
             [(one, self._parameters[name]) for name in self._copies for one in self._copies[name]]
         )
 
+    def _sum_parameters(self) -> list[torch.Tensor]:
+        return [self._parameters[name].detach().sum(dtype=torch.float32) for name in self._copies]
+
     def _mismatch(self) -> ConfigError:
         return ConfigError(
             f"{type(self._optimizer).__name__} updates master weights whose shapes or values "
@@ -247,8 +271,8 @@ class MasterWeights:
 
     def _find_in_groups(self) -> Tensors:
         optimized = {id(p): p for p in optimized_parameters(self._optimizer)}
-        parameter_ids = set(map(id, self._parameters.values()))
-        candidates = {key: p for key, p in optimized.items() if key not in parameter_ids}
+        others = set(map(id, self._parameters.values())) | self._of_frozen
+        candidates = {key: p for key, p in optimized.items() if key not in others}
         if not candidates:
             return {}
         missing = {name: p for name, p in self._parameters.items() if id(p) not in optimized}
@@ -269,13 +293,11 @@ class MasterWeights:
 
     def _check_known(self, known: Tensors, parameters: Tensors) -> None:
         """The matches must not change, because a job's model may have been loaded through them."""
-        if _all_equal([(known[name], parameters[name]) for name in known]):
+        if self._is_copied_later or _all_equal([(known[name], parameters[name]) for name in known]):
             return
         may_be_chance = len(known) < len(parameters)  # as for a zero bias outside of the model
-        are_swapped = all(
-            any(_is_master(master, p, 0) for master in known.values()) for p in parameters.values()
-        )
-        if may_be_chance or are_swapped:
+        step_has_copied = not _all_equal(list(zip(self._sums_before_step, self._sum_parameters())))
+        if may_be_chance or step_has_copied:
             raise self._mismatch()
         self._is_copied_later = True
 

@@ -357,7 +357,7 @@ class Replica:
         foreign = {id(p) for other in self.optimizers for p in optimized_parameters(other)}
         foreign -= set(map(id, optimized_parameters(optimizer)))
         own = {name: p for name, p in self.parameters.items() if id(p) not in foreign}
-        masters = MasterWeights(optimizer, own, explicit)
+        masters = MasterWeights(optimizer, model, own, explicit)
         known = set(
             map(id, (*model.parameters(), *self.parameters.values(), *masters.tensors.values()))
         )
@@ -368,7 +368,7 @@ class Replica:
             first = sum(name.startswith("optimizer.") for name in self.parameters)
             added = {f"optimizer.{k}": p for k, p in enumerate(outside, first)}
             self.parameters.update(added)
-            masters = MasterWeights(optimizer, own | added, explicit)
+            masters = MasterWeights(optimizer, model, own | added, explicit)
         masters.check_explicit()
         return masters
 
@@ -405,7 +405,7 @@ class PartialReplica(Replica):
     ) -> MasterWeights:
         own = set(map(id, optimized_parameters(optimizer)))
         trained = {name: p for name, p in self.parameters.items() if id(p) in own}
-        return MasterWeights(optimizer, trained, explicit)
+        return MasterWeights(optimizer, model, trained, explicit)
 
 
 def largest_lr(optimizer: torch.optim.Optimizer) -> float:

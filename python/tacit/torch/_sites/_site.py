@@ -609,7 +609,7 @@ class Site:
         return args, kwargs
 
     def _check_masters(self, *_: object) -> None:
-        self._replica.masters[0].check_copied()
+        self._replica.masters[0].before_step()
 
     def _before_later_step(self, optimizer: Optimizer, *_: object) -> None:
         if not self.finished and self._averaged.pop(optimizer, None) != _gradient_versions(

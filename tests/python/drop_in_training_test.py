@@ -436,7 +436,7 @@ def unsupported(case):
         tacit.torch.Site(module, optimizer, batch_size=8)
     elif case == "shapes":
         module = nn.Linear(10, 3 + dist.get_rank())
-    elif case in ("options", "later options"):
+    elif case in ("options", "later options", "second optimizer"):
         optimizer.param_groups[0]["weight_decay"] = dist.get_rank()
     elif case == "resume" and dist.get_rank() == 0:
         optimizer.state[module[0].bias]["momentum_buffer"] = torch.zeros(16)
@@ -444,6 +444,8 @@ def unsupported(case):
         first = DistributedDataParallel(make_model())
         train(first, make_optimizer(first), range(1))
     model = module if case == "no ddp" else DistributedDataParallel(module)
+    if case == "second optimizer":
+        train(model, make_optimizer(module), range(1))
     for step in range(20):
         loss_of(module if case == "bypass" else model, step).backward()
         if case == "manual":
@@ -462,6 +464,7 @@ def unsupported(case):
         ("resume", "--share"),
         ("options", "weight_decay is [0.0"),
         ("later options", "weight_decay is [0.0"),
+        ("second optimizer", "weight_decay is [0.0"),
         ("no ddp", "no optimizer gets gradients through"),
         ("bypass", "no optimizer gets gradients through"),
         ("manual", "without passing them to a torch.optim.Optimizer"),

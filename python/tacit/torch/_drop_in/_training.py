@@ -162,6 +162,7 @@ class Training:
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage == Stage.IDLE:
                 continue
+            self._compare_options(optimizer)  # a later one may have replaced the part's
             part.after_step(optimizer)
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:

@@ -22,6 +22,7 @@ STEPS = 960
 TUNING_STEPS = 320
 ONE_MACHINE_STEPS = 1600
 LRS = (0.00025, 0.0005, 0.001, 0.002)
+FULL_LENGTH_LRS = (0.00035, 0.0005, 0.0007)  # of the synchronous run
 # Two sites need 67 steps for an all-reduce, and 17 for one of four fragments. A shorter period
 # makes them wait.
 DILOCO = {"period": 80, "fragments": 4, "delay": 19}
@@ -57,16 +58,25 @@ class Study:
         self.measure(setting)
 
     def last_runs(self, setting):
+        """Returns pairs of a run and one machine's latest step time, which determined its link."""
         self.measure(setting)
-        return self.cache.all_results(key_of(**setting))[-REPORTED_RUNS:]
+        pairs, step_s = [], None
+        for run in self.cache.history:
+            if run.command == key_of(**self.one_machine):
+                step_s = step_time(run.result)
+            if run.command == key_of(**setting):
+                pairs.append((run.result, step_s))
+        return pairs[-REPORTED_RUNS:]
 
     def synchronous(self, steps):
-        """Returns the setting in which one machine takes the steps of two on a fast link."""
-        return {"method": "one-worker", "batches": 2, "lr": self.lr, "steps": steps}
+        """Returns the best run in which one machine takes the steps of two on a fast link."""
+        base = {"method": "one-worker", "batches": 2, "steps": steps}
+        lrs = FULL_LENGTH_LRS if steps == STEPS else [self.lr]
+        return min((self.measure(base | {"lr": lr}) for lr in lrs), key=lambda run: run["loss"])
 
     def ideal_curve(self, step_s):
         return [
-            self.measure(self.synchronous(steps)) | {"time_s": steps * step_s}
+            self.synchronous(steps) | {"time_s": steps * step_s}
             for steps in (STEPS, 2 * TUNING_STEPS, TUNING_STEPS)
         ]
 
@@ -96,9 +106,10 @@ def step_time(one_machine_run):
     return one_machine_run["time_s"] / ONE_MACHINE_STEPS
 
 
-def table_row(name, steps, runs, curves):
-    """Lists the repetitions in order. Each has its own curve."""
-    efficiencies = map(relative_time, runs, curves)
+def table_row(study, name, steps, pairs):
+    """Lists the repetitions in order. Each is a run and the step time of its ideal curve."""
+    runs = [run for run, _ in pairs]
+    efficiencies = [relative_time(run, study.ideal_curve(step_s)) for run, step_s in pairs]
     return [
         name,
         f"{steps:,}",
@@ -115,7 +126,7 @@ def main():
         type=int,
         default=0,
         metavar="N",
-        help="run one machine, auto and torchft in turn, N more times (20 minutes each)",
+        help="run one machine, auto and torchft in turn, N more times (about 25 minutes each)",
     )
     arguments, cache = parse_with_cache(parser, "pretrain")
     if not arguments.report:
@@ -132,10 +143,12 @@ def main():
     for setting in arguments.repeat * list(settings.values()):
         study.repeat(setting)
 
-    curves = [study.ideal_curve(step_time(run)) for run in study.last_runs(study.one_machine)]
-    rows = [table_row("Infinitely fast link", STEPS, [curve[0] for curve in curves], curves)]
+    ideal = [
+        (study.ideal_curve(step_s)[0], step_s) for _, step_s in study.last_runs(study.one_machine)
+    ]
+    rows = [table_row(study, "Infinitely fast link", STEPS, ideal)]
     for name, setting in settings.items():
-        rows.append(table_row(name, setting["steps"], study.last_runs(setting), curves))
+        rows.append(table_row(study, name, setting["steps"], study.last_runs(setting)))
     print_table(["Method", "Steps", "Validation loss", "Seconds", "Efficiency"], rows)
 
 

@@ -64,7 +64,7 @@ def call(script, arguments, device="cpu"):
     return getattr(importlib.import_module(module), name)(**arguments)
 
 
-def run_rank(script, nodes, settings, arguments, device="cpu"):
+def run_rank(script, nodes, settings, arguments, device="cpu", command_line=()):
     places = [(node, rank) for node, size in enumerate(nodes) for rank in range(size)]
     index, local_rank = places[int(os.environ["RANK"])]
     os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(nodes[index]))
@@ -75,7 +75,9 @@ def run_rank(script, nodes, settings, arguments, device="cpu"):
         warnings.showwarning = lambda *_: None  # only tacit's count
         try:
             run_in_job(
-                Network(node), lambda: outcome.update(result=call(script, arguments, device))
+                Network(node),
+                lambda: outcome.update(result=call(script, arguments, device)),
+                command_line,
             )
         except Exception as error:
             outcome.update(error=str(error), traceback=traceback.format_exc())

@@ -78,7 +78,7 @@ def test_interrupting_the_first_machine_stops_the_others(tmp_path):
         assert "no file at saved.pt" in first.finish(128 + signal.SIGINT)
         output = second.finish(128 + signal.SIGTERM)
     assert "has been interrupted" in output
-    assert "script: `--epochs=1000` instead of `--epochs=1000 --epochs=999`" in output
+    assert ": it adds `--epochs=999`" in output
     assert "has passed other arguments" in first.output
 
 
@@ -120,6 +120,28 @@ def test_a_mistake_gets_one_line(tmp_path, arguments, message):
     with Machine(tmp_path, *LAUNCH, *arguments) as machine:
         (line,) = machine.finish(1).splitlines()
     assert message in line
+
+
+def resume_on_the_first_machine():
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    optimizer = torch.optim.Adam(model.parameters())
+    if os.environ["RANK"] == "0":
+        optimizer.state[model.module.bias]["step"] = torch.tensor(7)
+    model(torch.ones(2)).sum().backward()
+
+
+def forget_to_resume():
+    words = {"0": "--out a --seed 1 --resume last.pt", "1": "--out b --seed 1"}[os.environ["RANK"]]
+    script = "drop_in_launch_test.resume_on_the_first_machine"
+    return drop_in.run_rank(script, (1, 1), {}, {}, command_line=words.split())
+
+
+def test_a_forgotten_argument_is_named_as_the_cause_of_an_error():
+    for rank in job.run("drop_in_launch_test.forget_to_resume", 2):
+        difference = "`--out b` instead of `--out a`; it lacks `--resume last.pt`"
+        assert "resume from different states" in rank["error"]
+        assert rank["error"].endswith(difference)
+        assert [message.endswith(difference) for message in rank["warnings"]] == [True]
 
 
 @pytest.mark.full

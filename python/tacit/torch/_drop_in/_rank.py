@@ -1,15 +1,14 @@
 """The entry point of each rank: joins the job, and runs the script in it."""
 
 import argparse
-import difflib
 import os
 import runpy
-import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
-from ..._errors import ConfigError, Error, PeerLostError, inform, warn
+from ..._errors import ConfigError, Error, PeerLostError, inform
+from ._arguments import compare_arguments
 from ._collectives import Collectives
 from ._copies import copy_files
 from ._intercept import install
@@ -93,7 +92,7 @@ def run_in_job(
         )
     training = Training(Collectives(network))
     try:
-        _compare_arguments(training.collectives, arguments)
+        training.argument_differences = compare_arguments(training.collectives, arguments)
         copy_files(training.collectives)
         install(training)
         script()
@@ -103,28 +102,6 @@ def run_in_job(
         training.close()
         raise
     network.close()
-
-
-def _compare_arguments(collectives: Collectives, own: Sequence[str]) -> None:
-    """Only point out a difference, because paths may differ."""
-    network = collectives.network
-    arguments = collectives.gather("the script's arguments", own)
-    peers = [ranks[0] for ranks in network.sites] if network.rank == 0 else [0]
-    for peer in peers:
-        if arguments[peer] != list(own) and os.environ["LOCAL_RANK"] == "0":
-            differences = "; ".join(_differences(arguments[peer], own))
-            warn(f"{network.name(peer)} has passed other arguments to the script: {differences}")
-
-
-def _differences(other: Sequence[str], own: Sequence[str]) -> Iterator[str]:
-    """Describe each difference with the word before it, which may be the name of an option."""
-    for tag, *bounds in difflib.SequenceMatcher(None, other, own).get_opcodes():
-        if tag != "equal":
-            there, here = (
-                shlex.join(words[max(0, first - 1) : end])
-                for words, (first, end) in ((other, bounds[:2]), (own, bounds[2:]))
-            )
-            yield f"`{there}` instead of `{here}`"
 
 
 def _node_of_torchrun(arguments: argparse.Namespace) -> Node:

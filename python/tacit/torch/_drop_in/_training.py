@@ -74,11 +74,16 @@ class _Model:
 
 
 class Training:
-    """Receives the script's events from `_intercept`."""
+    """Receives the script's events from `_intercept`.
+
+    Attributes:
+        argument_differences: By rank, the likely cause if its optimizer differs from rank 0's.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         self.collectives = collectives
         self.usage = Usage(warns=collectives.network.rank == 0)
+        self.argument_differences: dict[int, str] = {}
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
         self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
@@ -264,16 +269,17 @@ class Training:
         reports = self.collectives.gather("the first step", [steps, lrs])
         first_steps, first_lrs = reports[0]
         for rank, (steps, lrs) in enumerate(reports):
+            cause = self.argument_differences.get(rank, _SHARE_HINT)
             if steps != first_steps:
                 raise ConfigError(
                     f"{network.name(0)} and {network.name(rank)} resume from different states of "
-                    f"the optimizer. {_SHARE_HINT}"
+                    f"the optimizer. {cause}"
                 )
             if not are_close(lrs, first_lrs):
                 raise ConfigError(
                     f"{network.name(0)} starts with the learning rates {first_lrs}, but "
                     f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
-                    f"resume from the same state. {_SHARE_HINT}"
+                    f"resume from the same state. {cause}"
                 )
 
     def _compare_options(self, optimizer: Optimizer) -> None:

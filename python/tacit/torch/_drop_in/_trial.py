@@ -57,14 +57,15 @@ def main() -> None:
     print(f"\n{'':<32}{'steps':>8}{'training loss':>15}{'seconds':>10}")
     for name, run in runs.items():
         print(f"{name:<32}{len(run.losses):>8}{run.losses[-1]:>15.4g}{run.times_s[-1]:>10.1f}")
-    _draw(runs, chart)
     print(
         "\nThe loss is the mean over the ranks and the last tenth of the steps. The first two rows"
         "\nare measured, without latency and from the end of the first step, so without any copy"
         "\nof the initial weights. The third adds DDP's transfers to its steps. The last multiplies"
         "\nDDP's time by the machines, which is too much if the script often evaluates or saves."
-        f"\nChart: {chart}"
     )
+    if _can_draw():
+        _draw(runs, chart)
+        print(f"Chart: {chart}")
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -95,8 +96,8 @@ def _check(arguments: argparse.Namespace) -> None:
     Settings(arguments.nnodes, method=arguments.method).check()
     if not (arguments.mbit > 0 and arguments.nproc_per_node > 0):
         raise ConfigError("--mbit and --nproc-per-node must be positive")
-    if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("the chart needs matplotlib; install it with pip")
+    if not _can_draw():
+        warn("the trial will have no chart, because matplotlib is not installed")
     ranks = arguments.nnodes * arguments.nproc_per_node
     if 0 < _count_gpus() < ranks:
         raise ConfigError(f"DDP needs a GPU for each of the {ranks} ranks")
@@ -210,6 +211,10 @@ def _on_link(ddp: _Run, arguments: argparse.Namespace) -> _Run:
     backward_s = 2 / 3 * ddp.times_s[-1] / len(ddp.times_s)
     added_s = max(0, sent_bits / (1e6 * arguments.mbit) - backward_s)
     return ddp._replace(times_s=[s + step * added_s for step, s in enumerate(ddp.times_s)])
+
+
+def _can_draw() -> bool:
+    return importlib.util.find_spec("matplotlib") is not None
 
 
 def _draw(runs: dict[str, _Run], path: pathlib.Path) -> None:

@@ -34,6 +34,18 @@ from ._settings import (
 from ._torchrun import avoid_libuv
 
 _PER_NODE = ("nproc_per_node", "max_restarts")
+# Replaces torchrun's help, whose defaults and elastic jobs do not apply.
+_TORCHRUN_HELP = {
+    "help": "show this help",
+    "nnodes": "number of machines",
+    "nproc_per_node": "ranks on this machine (default: as on the first machine, or 1)",
+    "max_restarts": "restarts after a failure (default: as on the first machine, or 0)",
+    "master_addr": "address of the first machine (default: that of its default route)",
+    "master_port": f"port of the first machine (default: {DEFAULT_PORT})",
+    "node_rank": "position of this machine (default: by host name, after the first machine)",
+    "local_addr": "address at which the others can reach this machine",
+    "module": "the script is a module's name",
+}
 
 
 def main() -> None:
@@ -55,7 +67,10 @@ def _parse_arguments() -> argparse.Namespace:
     parser = torchrun.get_args_parser()
     parser.prog = "tacit launch"
     parser.usage = "tacit launch [--nnodes N | --join INVITATION] [OPTION...] SCRIPT [ARGUMENT...]"
-    parser.description = "Run an unmodified DDP script over slow links, with torchrun's options."
+    parser.description = "Run an unmodified DDP script over slow links."
+    parser.epilog = "For more options, such as --log-dir, see torchrun --help."
+    for action in parser._actions:
+        action.help = _TORCHRUN_HELP.get(action.dest, argparse.SUPPRESS)
     parser.allow_abbrev = False
     add_arguments(parser).add_argument(
         "--join",

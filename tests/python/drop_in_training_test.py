@@ -477,6 +477,15 @@ def test_what_would_train_wrongly_fails_at_the_start(case, message):
         assert message in rank["error"]
 
 
+def create_galore():
+    torch.optim.AdamW([{"params": make_model().parameters(), "rank": 4, "update_proj_gap": 200}])
+
+
+def test_an_optimizer_that_projects_its_gradients_gets_one_warning():
+    first, second = (rank["warnings"] for rank in drop_in.attempt(create_galore))
+    assert ["GaLore" in message for message in first + second] == [True]
+
+
 def warm_up_after_backward():
     model = DistributedDataParallel(wide_model())
     optimizer = adam(model.parameters())

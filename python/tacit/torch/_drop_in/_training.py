@@ -134,6 +134,12 @@ class Training:
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers = [one for one in self._optimizers if one() is not None]
         self._optimizers.append(weakref.ref(optimizer))
+        is_galore = any("update_proj_gap" in group for group in optimizer.param_groups)
+        if is_galore and self.collectives.network.rank == 0:
+            warn(
+                "GaLore computes its projections from each site's own gradients, so the loss may "
+                "end well above DDP's. Compare the two with `tacit trial`"
+            )
 
     def arm(self, reducer: object) -> None:
         """Note that a reducer of DDP expects a backward pass."""

@@ -22,6 +22,9 @@ if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/us
 # Otherwise, a check for CUDA in the fork server would make it unusable in the ranks.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
+# Ray lowers its workers' priority, so they would starve beside other tests.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 # A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise
 # KeyboardInterrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -32,7 +32,6 @@ _finished_scripts: list[object] = []
 
 
 def main() -> None:
-    avoid_libuv()
     parser = argparse.ArgumentParser(
         "torchrun [OPTION...] -m tacit.run",
         description="Run an unmodified DDP script over slow links. Each node is a site.",
@@ -80,6 +79,7 @@ def run_in_job(
     network: Network, script: Callable[[], object], arguments: Sequence[str] = ()
 ) -> None:
     """Run a script as one rank, and wait for the others. If it fails, so do they."""
+    avoid_libuv()
     os.environ.update(network.environment())
     if network.settings.nodes_per_site == 1:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"

@@ -71,16 +71,23 @@ def run_all(calls, ranks=4, timeout=200, flags=()):
 
 @functools.cache
 def fork_server():
-    """Start the fork server, and return the path of its socket."""
+    """Start the fork server, and return the path of its socket.
+
+    Wait for its imports, which would otherwise count against the timeouts of one test.
+    """
     directory = tempfile.TemporaryDirectory()
     path = directory.name + "/socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
         process = subprocess.Popen(
-            [sys.executable, "-B", __file__, str(listener.fileno())], pass_fds=[listener.fileno()]
+            [sys.executable, "-B", __file__, str(listener.fileno())],
+            stdout=subprocess.PIPE,
+            pass_fds=[listener.fileno()],
         )
     atexit.register(lambda: (process.kill(), process.wait(), directory.cleanup()))
+    with process.stdout:
+        assert b"ready\n" in process.stdout, "the fork server has failed"
     return path
 
 
@@ -97,6 +104,7 @@ def serve(listener):
     ):
         importlib.import_module(module)
     gc.freeze()  # shortens the ranks' garbage collections
+    print("ready", flush=True)
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:

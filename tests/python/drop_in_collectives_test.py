@@ -39,6 +39,8 @@ def random_collective(choices, ranks, group):
     name, dtype, shape, root = map(choices.choice, (OPERATIONS, DTYPES, SHAPES, ranks))
     ops = ["SUM", "PRODUCT", "MIN", "MAX", *(["BAND", "BOR", "BXOR"] * (dtype == torch.int64))]
     op = getattr(dist.ReduceOp, choices.choice(ops))
+    if name == "reduce_scatter_tensor" and torch.__version__ < "2.13":
+        op = dist.ReduceOp.SUM  # the Gloo backend of PyTorch 2.6 ignores any other
     options = {"group": group, "async_op": choices.random() < 0.3}
     if dist.get_rank() not in ranks:
         return name, []

@@ -152,7 +152,8 @@ class MasterWeights:
     def before_step(self) -> None:
         """Raise ConfigError if the script's own copying contradicts the matches.
 
-        That can happen with parameters that have started with equal values.
+        That can happen with parameters that have started with equal values. Until the script is
+        known to copy after the step, record the sums that show whether the step does so.
         """
         if not self._is_copied_later:
             self._sums_before_step = self._sum_parameters()
@@ -217,7 +218,9 @@ class MasterWeights:
         )
 
     def _sum_parameters(self) -> list[torch.Tensor]:
-        return [self._parameters[name].detach().sum(dtype=torch.float32) for name in self._copies]
+        """Return sums of magnitudes, since a step's updates may cancel in a plain sum."""
+        parameters = (self._parameters[name].detach() for name in self._copies)
+        return [p.abs().sum(dtype=torch.float32) for p in parameters]
 
     def _mismatch(self) -> ConfigError:
         return ConfigError(

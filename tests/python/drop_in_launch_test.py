@@ -136,10 +136,10 @@ def forget_to_resume():
     return drop_in.run_rank(script, (1, 1), {}, {}, command_line=words.split())
 
 
-def test_a_forgotten_argument_is_named_as_the_cause_of_an_error():
+def test_a_forgotten_argument_is_named_in_the_error():
     for rank in job.run("drop_in_launch_test.forget_to_resume", 2):
         difference = "`--out b` instead of `--out a`; it lacks `--resume last.pt`"
-        assert "resume from different states" in rank["error"]
+        assert re.search("resume from different states.*--share", rank["error"])
         assert rank["error"].endswith(difference)
         assert [message.endswith(difference) for message in rank["warnings"]] == [True]
 

@@ -77,7 +77,7 @@ class Training:
     """Receives the script's events from `_intercept`.
 
     Attributes:
-        argument_differences: By rank, the likely cause if its optimizer differs from rank 0's.
+        argument_differences: By rank, a possible cause if it resumes differently than rank 0.
     """
 
     def __init__(self, collectives: Collectives) -> None:
@@ -137,8 +137,8 @@ class Training:
         is_galore = any("update_proj_gap" in group for group in optimizer.param_groups)
         if is_galore and self.collectives.network.rank == 0:
             warn(
-                "GaLore computes its projections from each site's own gradients, so the loss may "
-                "end well above DDP's. Compare the two with `tacit trial`"
+                "unless the method averages gradients, GaLore computes its projections from each "
+                "site's own, and the loss may end well above DDP's. Compare them with `tacit trial`"
             )
 
     def arm(self, reducer: object) -> None:
@@ -173,7 +173,7 @@ class Training:
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage == Stage.IDLE:
                 continue
-            self._compare_options(optimizer)  # a later one may have replaced the part's
+            self._compare_options(optimizer)  # it may replace the part's first optimizer
             part.after_step(optimizer)
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
@@ -275,7 +275,8 @@ class Training:
         reports = self.collectives.gather("the first step", [steps, lrs])
         first_steps, first_lrs = reports[0]
         for rank, (steps, lrs) in enumerate(reports):
-            cause = self.argument_differences.get(rank, _SHARE_HINT)
+            difference = self.argument_differences.get(rank)
+            cause = f"{_SHARE_HINT}. Also, {difference}" if difference else _SHARE_HINT
             if steps != first_steps:
                 raise ConfigError(
                     f"{network.name(0)} and {network.name(rank)} resume from different states of "

@@ -1,7 +1,6 @@
 #include "tasks/task.h"
 
 #include <gtest/gtest.h>
-#include <unistd.h>
 
 #include <bit>
 #include <cmath>
@@ -12,6 +11,7 @@
 #include <thread>
 
 #include "allocations.h"
+#include "temp_directory.h"
 
 namespace tacit::task_laws {
 namespace {
@@ -55,7 +55,8 @@ class Tasks : public testing::TestWithParam<std::string> {
   }
 
   static std::string file() {
-    const std::string path = testing::TempDir() + "task_properties_" + std::to_string(getpid()) + ".svm";
+    static const TempDirectory directory;
+    const std::string path = (directory.path() / "data.svm").string();
     std::ofstream out(path);
     for (int i = 0; i < 20; ++i) {
       out << (i % 3 == 0 ? "+1 " : "-1 ") << 1 + i % 4 << ":0.5 " << 6 + i % 3 << ":" << i * 0.1 << '\n';

@@ -1,7 +1,6 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
-#include <filesystem>
 #include <fstream>
 #include <numeric>
 #include <set>
@@ -9,6 +8,7 @@
 #include "allocations.h"
 #include "dense_topology.h"
 #include "planner/analysis.h"
+#include "temp_directory.h"
 
 namespace tacit::topology_laws {
 namespace {
@@ -22,8 +22,8 @@ std::vector<int> all_sizes() {
 
 // Writes a weights file in which each node sends a third of its model to each of the next two nodes.
 std::string write_weights_file(int nodes) {
-  const std::string test = testing::UnitTest::GetInstance()->current_test_info()->name();
-  const auto path = std::filesystem::path(testing::TempDir()) / (test + ".txt");
+  static const TempDirectory directory;
+  const auto path = directory.path() / "weights.txt";
   std::ofstream file(path);
   for (int j = 0; j < nodes; ++j) {
     std::set<int> targets{j, (j + 1) % nodes, (j + 2) % nodes};

@@ -544,6 +544,18 @@ def test_a_master_weight_may_keep_the_value_that_others_have_started_with():
     assert masters.tensors["0"] is used
 
 
+def test_swapped_master_weights_are_an_error_although_their_updates_cancel():
+    model = torch.nn.ParameterList([torch.zeros(2, dtype=torch.bfloat16) for _ in range(2)])
+    copies = [p.detach().float() for p in model]
+    optimizer = torch.optim.SGD(copies[::-1])
+    masters = MasterWeights(optimizer, model, dict(model.named_parameters()), None)
+    masters.before_step()
+    for size, (p, copy) in enumerate(zip(model, copies), 1):
+        p.detach().copy_(copy.add_(torch.tensor([size, -size])))
+    with pytest.raises(ConfigError, match="in the model's order"):
+        masters.refresh()
+
+
 def test_a_tensor_that_matches_by_chance_does_not_overwrite_a_parameter():
     model = torch.nn.LayerNorm(2)
     bias = torch.zeros(2)

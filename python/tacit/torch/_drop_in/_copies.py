@@ -38,16 +38,17 @@ class _Meter:
         self._total = total
         self._done = 0
         self._next_s = 0.0
+        self._reported = ""
         self.add(0)
 
     def add(self, size: int) -> None:
         self._done += size
-        if self._reports and (time.monotonic() > self._next_s or self._done == self._total):
+        progress = f"{self._done / 1e6:,.1f} of {self._total / 1e6:,.1f} MB"
+        is_due = time.monotonic() > self._next_s or self._done == self._total
+        if self._reports and is_due and progress != self._reported:
             self._next_s = time.monotonic() + _PROGRESS_S
-            inform(
-                f"copying {self._subject} from the first machine: {self._done / 1e6:,.1f} of "
-                f"{self._total / 1e6:,.1f} MB"
-            )
+            self._reported = progress
+            inform(f"copying {self._subject} from the first machine: {progress}")
 
 
 def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> bool:

@@ -205,6 +205,18 @@ def test_a_trial_reports_runs_that_cannot_be_compared():
         compare([3, 2])
 
 
+def test_a_trial_without_matplotlib_prints_its_table(tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(_trial, "_train", lambda *_: _trial._Run([3, 2], [0, 1], 4))
+    with recorded_warnings() as messages:
+        _trial.main()
+    assert "matplotlib is not installed" in "".join(messages)
+    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
+    assert not (tmp_path / "loss.svg").exists()
+
+
 @pytest.mark.full
 def test_a_terminated_trial_stops_its_ranks(tmp_path):
     (tmp_path / "train.py").write_text(
@@ -227,6 +239,7 @@ def test_the_trial_of_the_quickstart_reaches_the_loss_of_ddp(tmp_path):
         losses_of((tmp_path / f"trial/{n}/node0.log").read_text()) for n in ("ddp", "tacit")
     )
     assert own[2] < ddp[1]
+    assert "--join" not in (tmp_path / "trial/tacit/node0.log").read_text()
     assert (tmp_path / "trial/loss.svg").read_text().count("line2d") > 6
 
 

@@ -96,7 +96,8 @@ def _launch(arguments: argparse.Namespace) -> None:
     command = ["-m"] if arguments.module else []
     command += [arguments.training_script, *arguments.training_script_args]
     node = _find_job(arguments)
-    if node.rank == 0:
+    is_arranged = arguments.master_addr and arguments.node_rank == 0  # by a script or a scheduler
+    if node.rank == 0 and (node.invitation.secret or not is_arranged):
         line = shlex.join(["tacit", "launch", "--join", str(node.invitation), *command])
         _print(f"the job needs {node.settings.nnodes} machines. On each other one, run:\n  {line}")
     node.export()

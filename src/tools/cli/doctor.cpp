@@ -171,9 +171,9 @@ void execute(const DoctorFlags& flags) {
              text("huge_pages") == "never" ? " (large models run faster with madvise or always)" : "");
   fmt::print("backends   {}{}\n", fmt::join(backends().names(), ", "),
              has_mpi() ? "" : " (mpi is not built in)");
-  fmt::print("models     {}\n",
-             has_model_library() ? model_library()
-                                 : "no LibTorch, which some built-in tasks need, but PyTorch scripts do not");
+  fmt::print("models     {}\n", has_model_library()
+                                    ? model_library()
+                                    : "LibTorch is not loaded (see --json); PyTorch scripts do not need it");
   if (const std::string error = model_library_warning(); !error.empty()) fmt::print("           {}\n", error);
   fmt::print("{}", network.text);
   Diagnosis libraries{library_versions(), ""};

@@ -540,18 +540,23 @@ def test_a_master_weight_may_keep_the_value_that_others_have_started_with():
     masters = MasterWeights(optimizer, adapters, dict(adapters.named_parameters()), None)
     masters.before_step()
     used += 1
+    masters.after_step()
     masters.refresh()
     assert masters.tensors["0"] is used
 
 
-def test_swapped_master_weights_are_an_error_although_their_updates_cancel():
-    model = torch.nn.ParameterList([torch.zeros(2, dtype=torch.bfloat16) for _ in range(2)])
+@pytest.mark.parametrize(
+    ("start", "update"), [([0, 0], [1, -1]), ([1, -1], [1, 1]), ([1, 1], [1, -1])]
+)
+def test_swapped_master_weights_are_an_error_although_their_updates_cancel(start, update):
+    model = torch.nn.ParameterList([torch.tensor(start, dtype=torch.bfloat16) for _ in range(2)])
     copies = [p.detach().float() for p in model]
     optimizer = torch.optim.SGD(copies[::-1])
     masters = MasterWeights(optimizer, model, dict(model.named_parameters()), None)
     masters.before_step()
-    for size, (p, copy) in enumerate(zip(model, copies), 1):
-        p.detach().copy_(copy.add_(torch.tensor([size, -size])))
+    for p, copy, size in zip(model, copies, (0.125, 0.25)):
+        p.data.copy_(copy.add_(torch.tensor(update), alpha=size))
+    masters.after_step()
     with pytest.raises(ConfigError, match="in the model's order"):
         masters.refresh()
 

@@ -11,6 +11,8 @@ from typing import Any, TypeAlias
 import torch
 
 from ..._errors import ConfigError
+from . import _shards
+from ._checksums import checksum
 
 Tensors: TypeAlias = Mapping[str, torch.Tensor]
 
@@ -135,7 +137,8 @@ class MasterWeights:
         self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
         self._is_copied_later = False  # to the parameters, by the script after `step` returns
-        self._sums_before_step: list[torch.Tensor] = []  # of the parameters
+        self._is_copied_in_step = False  # neither is known until a step changes the weights
+        self._checksums_before_step: list[int] | None = None  # of the parameters
         self._find()
         # Those of a checkpoint may equal the parameters only after the first step.
         self._state_counts: tuple[int, int] | None = None
@@ -152,13 +155,19 @@ class MasterWeights:
     def before_step(self) -> None:
         """Raise ConfigError if the script's own copying contradicts the matches.
 
-        That can happen with parameters that have started with equal values. Until the script is
-        known to copy after the step, record the sums that show whether the step does so.
+        That can happen with parameters that have started with equal values.
         """
-        if not self._is_copied_later:
-            self._sums_before_step = self._sum_parameters()
-        elif not self._equal_parameters():
-            raise self._mismatch()
+        if self._is_copied_later:
+            if not self._equal_parameters():
+                raise self._mismatch()
+        elif not self._is_copied_in_step:
+            self._checksums_before_step = self._checksums()
+
+    def after_step(self) -> None:
+        """Note whether the step has changed the parameters. Call this before `refresh`."""
+        if self._checksums_before_step is not None:
+            self._is_copied_in_step = self._checksums() != self._checksums_before_step
+            self._checksums_before_step = None
 
     def check_explicit(self) -> None:
         """Raise ConfigError if an explicit master weight differs from its parameter.
@@ -217,10 +226,8 @@ class MasterWeights:
             [(one, self._parameters[name]) for name in self._copies for one in self._copies[name]]
         )
 
-    def _sum_parameters(self) -> list[torch.Tensor]:
-        """Return sums of magnitudes, since a step's updates may cancel in a plain sum."""
-        parameters = (self._parameters[name].detach() for name in self._copies)
-        return [p.abs().sum(dtype=torch.float32) for p in parameters]
+    def _checksums(self) -> list[int]:
+        return [checksum(_shards.local(self._parameters[name])) for name in self._copies]
 
     def _mismatch(self) -> ConfigError:
         return ConfigError(
@@ -299,8 +306,7 @@ class MasterWeights:
         if self._is_copied_later or _all_equal([(known[name], parameters[name]) for name in known]):
             return
         may_be_chance = len(known) < len(parameters)  # as for a zero bias outside of the model
-        step_has_copied = not _all_equal(list(zip(self._sums_before_step, self._sum_parameters())))
-        if may_be_chance or step_has_copied:
+        if may_be_chance or self._is_copied_in_step:
             raise self._mismatch()
         self._is_copied_later = True
 

@@ -637,6 +637,7 @@ class Site:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._shared_samples is not None:
             raise Error("the optimizer must not step within `with site.shared_model():`")
+        self._replica.masters[0].after_step()
         if self.finished:
             self._undo_late_step()
             return

@@ -73,19 +73,23 @@ def train(location, method="local", explicit=False):
     return history
 
 
-def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, frozen=None):
+def train_and_copy(when, has_backend=False, dtype="bfloat16", order=1, frozen=None, clones=True):
     """Return the final model of a script that keeps the master weights of a plain optimizer.
 
     It copies them "within" the step, "after" it, or "never". All layers start with equal values.
-    A `frozen` first layer has "all" of its master weights, "some" or "none".
+    A `frozen` first layer has "all" of its master weights, "some" or "none". The `dtype` "mixed"
+    has one layer of each type. Without `clones`, a float32 parameter shares its master's memory.
     """
     torch.manual_seed(rank())
     model = torch.nn.Sequential(torch.nn.LayerNorm(4), torch.nn.LayerNorm(4))
     if frozen:
         model.insert(0, torch.nn.LayerNorm(4).requires_grad_(False))
-    model.to(getattr(torch, dtype))
+    if dtype == "mixed":
+        model[-1].bfloat16()
+    else:
+        model.to(getattr(torch, dtype))
     parameters = list(model.parameters())[{"some": 1, "none": 2}.get(frozen, 0) :]
-    masters = {p: p.detach().to(torch.float32, copy=True) for p in parameters}
+    masters = {p: p.detach().to(torch.float32, copy=clones) for p in parameters}
     optimizer = torch.optim.SGD(list(masters.values())[::order], 0.01)
 
     def copy(*_):

@@ -524,6 +524,18 @@ def test_a_script_may_copy_its_master_weights_after_the_step(has_backend, dtype)
     assert results == len(cases) * [2 * results[0][:1]]
 
 
+@pytest.mark.parametrize("has_backend", [False, True])
+def test_a_master_weight_may_share_the_memory_of_its_parameter(has_backend):
+    options = {"has_backend": has_backend, "dtype": "mixed"}
+    cases = [
+        ["master_weights.train_and_copy", options | {"when": when, "clones": clones}]
+        for when in ("within", "after")
+        for clones in (True, False)
+    ]
+    results = job.run_all(cases, 2)
+    assert results == len(cases) * [2 * results[0][:1]]
+
+
 @pytest.mark.parametrize(
     ("when", "order", "frozen"),
     [("within", -1, None), ("after", -1, None), ("never", 1, None), ("within", 1, "some")],

@@ -4,6 +4,7 @@ The master weights must be synchronized in place of the parameters, which the op
 in its next step.
 """
 
+import enum
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
@@ -116,6 +117,14 @@ def _nested_tensors(value: object) -> Iterator[torch.Tensor]:
             yield from _nested_tensors(item)
 
 
+class _CopyTime(enum.Enum):
+    """When the optimizer or the script copies the master weights to the parameters."""
+
+    UNKNOWN = enum.auto()  # until a step changes the weights
+    IN_STEP = enum.auto()
+    AFTER_STEP = enum.auto()
+
+
 class MasterWeights:
     """The master weights of an optimizer, if it has any.
 
@@ -136,8 +145,7 @@ class MasterWeights:
         self._copies: dict[str, list[torch.Tensor]] = {}
         self.tensors: Tensors = {}  # by the names of their parameters
         self.in_param_groups = False  # if so, the optimizer ignores the model's gradients
-        self._is_copied_later = False  # to the parameters, by the script after `step` returns
-        self._is_copied_in_step = False  # neither is known until a step changes the weights
+        self._copy_time = _CopyTime.UNKNOWN
         self._checksums_before_step: list[int] | None = None  # of the parameters
         self._find()
         # Those of a checkpoint may equal the parameters only after the first step.
@@ -148,7 +156,7 @@ class MasterWeights:
         if (
             self._explicit
             or self._count_state() != self._state_counts
-            or not (self._is_copied_later or self._equal_parameters())
+            or not (self._copy_time is _CopyTime.AFTER_STEP or self._equal_parameters())
         ):
             self._find()
 
@@ -157,16 +165,17 @@ class MasterWeights:
 
         That can happen with parameters that have started with equal values.
         """
-        if self._is_copied_later:
+        if self._copy_time is _CopyTime.AFTER_STEP:
             if not self._equal_parameters():
                 raise self._mismatch()
-        elif not self._is_copied_in_step:
+        elif self._copy_time is _CopyTime.UNKNOWN:
             self._checksums_before_step = self._checksums()
 
     def after_step(self) -> None:
         """Note whether the step has changed the parameters. Call this before `refresh`."""
         if self._checksums_before_step is not None:
-            self._is_copied_in_step = self._checksums() != self._checksums_before_step
+            if self._checksums() != self._checksums_before_step:
+                self._copy_time = _CopyTime.IN_STEP
             self._checksums_before_step = None
 
     def check_explicit(self) -> None:
@@ -227,7 +236,15 @@ class MasterWeights:
         )
 
     def _checksums(self) -> list[int]:
-        return [checksum(_shards.local(self._parameters[name])) for name in self._copies]
+        """Return the checksums of the parameters that only a copy from a master weight changes.
+
+        A master weight from `p.detach().float()` shares the memory of a float32 parameter.
+        """
+        pairs = (
+            (_shards.local(master), _shards.local(self._parameters[name]))
+            for name, master in self.tensors.items()
+        )
+        return [checksum(p) for master, p in pairs if master.data_ptr() != p.data_ptr()]
 
     def _mismatch(self) -> ConfigError:
         return ConfigError(
@@ -303,12 +320,13 @@ class MasterWeights:
 
     def _check_known(self, known: Tensors, parameters: Tensors) -> None:
         """The matches must not change, because a job's model may have been loaded through them."""
-        if self._is_copied_later or _all_equal([(known[name], parameters[name]) for name in known]):
+        pairs = [(master, parameters[name]) for name, master in known.items()]
+        if self._copy_time is _CopyTime.AFTER_STEP or _all_equal(pairs):
             return
         may_be_chance = len(known) < len(parameters)  # as for a zero bias outside of the model
-        if may_be_chance or self._is_copied_in_step:
+        if may_be_chance or self._copy_time is _CopyTime.IN_STEP:
             raise self._mismatch()
-        self._is_copied_later = True
+        self._copy_time = _CopyTime.AFTER_STEP
 
     def _find_in_state(self, parameters: Tensors) -> Iterator[Tensors]:
         """Yield the state entries whose key holds a master weight for every stateful parameter."""

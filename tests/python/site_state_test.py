@@ -177,8 +177,8 @@ def test_waves_are_planned_again_only_for_a_new_format():
     assert plan.call_count == 2
 
 
-def count_collectives_of_llama_7b(group_size):
-    """Return the bytes of each transfer of rank 0 in a round of four sites, and their limit."""
+def count_collectives_of_llama_7b(group_sizes):
+    """Return the bytes of rank 0's transfers, and their limit, for each round of four sites."""
     from torch.distributed.tensor import DTensor, Shard
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -202,24 +202,24 @@ def count_collectives_of_llama_7b(group_size):
     model = FlatView(tensors, ranks)
     model._staging = model.device
     state = _sharded.ShardedState(model, ranks, on_device=True, row_moments=None)
-    layout = Format(group_size)
-    data = torch.empty(layout.bytes(len(model.span)), dtype=torch.uint8, device="meta")
-    term = Term(model.span, 1, layout, data)
-    for _ in range(2):  # the first round with a format also moves state
+    rounds = []
+    for layout in map(Format, group_sizes):
+        data = torch.empty(layout.bytes(len(model.span)), dtype=torch.uint8, device="meta")
+        term = Term(model.span, 1, layout, data)
         sizes.clear()
         state.run(PassKind.SEND, Update([term], 4 * [term], 1, 1, 0, 0, 0, [], range(0)), model)
-    return sizes, 2 * 4 * len(data) + 0.02 * 4 * len(model.span)
+        rounds.append((sizes.copy(), 2 * 4 * len(data) + 0.02 * 4 * len(model.span)))
+    return rounds
 
 
 @pytest.mark.full
 @pytest.mark.fsdp
-@pytest.mark.parametrize("group_size", [83, 1023])
-def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site(group_size):
-    [(sizes, max_bytes)] = job.run(
-        "site_state_test.count_collectives_of_llama_7b", 1, group_size=group_size
-    )
-    # A few more carry the leader's call, and the sums of the moments and of the results.
-    assert 0 < len(sizes) <= 40 and sum(sizes) <= max_bytes
+def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site():
+    group_sizes = [1023, 1023, 83, 83, 1023]  # the first round with a format also moves state
+    [rounds] = job.run("site_state_test.count_collectives_of_llama_7b", 1, group_sizes=group_sizes)
+    for sizes, max_bytes in rounds:
+        # A few more carry the leader's call, and the sums of the moments and of the results.
+        assert 0 < len(sizes) <= 40 and sum(sizes) <= max_bytes
 
 
 def test_an_error_in_a_pass_leaves_usable_weights():

@@ -171,9 +171,10 @@ class FlatView:
         """Return whether the view still refers to the memory of its tensors."""
         return _addresses(tensors) == self._addresses
 
-    def exclusive_prefix(self, span: range, rank: int) -> range:
-        """Return the first elements of a range, as far as they are in a rank's own shard."""
-        index = bisect.bisect_right(self.exclusive, span.start, key=lambda one: one.span.start) - 1
+    def exclusive_part(self, span: range, rank: int) -> range:
+        """Return a range's overlap with the shard at its middle, if that is a rank's own shard."""
+        middle = span[len(span) // 2]  # both ends may be in other ranks' shards
+        index = bisect.bisect_right(self.exclusive, middle, key=lambda one: one.span.start) - 1
         if index < 0 or self.exclusive[index].owner != rank:
             return span[:0]
         return overlap(span, self.exclusive[index].span)

@@ -6,18 +6,23 @@ from typing import NamedTuple
 
 import torch
 
-from ._flat import FlatView, Segment, concatenate, pieces
+from ._flat import FlatView, Segment, concatenate, part, pieces
 from ._ranks import Ranks
 
 _MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
 
 
 class _Split(NamedTuple):
-    """A piece of the model, of which its owner holds the first elements alone."""
+    """A piece of the model, of which its owner alone holds the `local` elements."""
 
     span: range
     local: range
-    remote: range
+    remote: list[range]  # before and after them; none is empty
+
+    @staticmethod
+    def of(span: range, local: range) -> "_Split":
+        ends = range(span.start, local.start), range(local.stop, span.stop)
+        return _Split(span, local, [end for end in ends if end] if local else [span])
 
 
 class Wave:
@@ -32,7 +37,7 @@ class Wave:
     def __init__(self, splits_by_rank: Sequence[list[_Split]], rank: int) -> None:
         self._rank = rank
         self._own = splits_by_rank[rank]
-        remote = ([one.remote for one in splits if one.remote] for splits in splits_by_rank)
+        remote = ([span for one in splits for span in one.remote] for splits in splits_by_rank)
         self._remote = {owner: spans for owner, spans in enumerate(remote) if spans}
         self.spans = [split.span for split in self._own]
 
@@ -44,9 +49,10 @@ class Wave:
                 received = dict(zip(spans, values.split_with_sizes(list(map(len, spans)))))
 
         def read(split: _Split) -> torch.Tensor:
-            parts = [model.read(split.local)] if split.local else []
-            parts += [received[split.remote]] if split.remote else []
-            return concatenate([one.to(device) for one in parts])
+            parts = {span.start: received[span] for span in split.remote}
+            if split.local:
+                parts[split.local.start] = model.read(split.local)
+            return concatenate([parts[start].to(device) for start in sorted(parts)])
 
         return map(read, self._own)
 
@@ -57,9 +63,9 @@ class Wave:
             if not split.local:
                 remote.append(values)
                 continue
-            model.write(split.local, values[: len(split.local)])
-            if split.remote:
-                remote.append(values[len(split.local) :].clone())  # a view would keep the piece
+            model.write(split.local, part(values, split.span, split.local))
+            for span in split.remote:
+                remote.append(part(values, split.span, span).clone())  # a view would keep the piece
         for owner, spans in self._remote.items():
             model.scatter(spans, owner, concatenate(remote) if owner == self._rank else None)
 
@@ -71,8 +77,7 @@ def plan_waves(
     splits: list[list[_Split]] = [[] for _ in range(ranks.size)]
     for owned, owner in segments:
         for span in pieces(owned, max_piece - max_piece % block_size):
-            local = model.exclusive_prefix(span, owner)
-            splits[owner].append(_Split(span, local, span[len(local) :]))
+            splits[owner].append(_Split.of(span, model.exclusive_part(span, owner)))
     limit = max(max_piece, len(model.span) // ranks.size // _MAX_WAVES)
     batches = (_batches(own, limit) for own in splits)
     return [Wave(one, ranks.rank) for one in itertools.zip_longest(*batches, fillvalue=[])]
@@ -83,10 +88,11 @@ def _batches(splits: list[_Split], limit: int) -> Iterator[list[_Split]]:
     batch: list[_Split] = []
     size = 0
     for split in splits:
-        if size + len(split.remote) > limit:
+        remote_size = sum(map(len, split.remote))
+        if size + remote_size > limit:
             yield batch
             batch = []
             size = 0
         batch.append(split)
-        size += len(split.remote)
+        size += remote_size
     yield batch

@@ -7,8 +7,10 @@ import dataclasses
 import itertools
 from collections.abc import Iterator
 
-from .._device._terms import MAX_BLOCK_SIZE, Term, ceil_div
+from .._device._terms import MAX_BLOCK_SIZE, Term
 from .._replica._flat import FlatView, Segment, overlap
+
+MAX_SHIFT = MAX_BLOCK_SIZE // 2  # of a bound in `Ownership.aligned`
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,14 +33,16 @@ class Ownership:
         return Ownership([0, *inner_bounds, len(model.span)], [one.owner for one in firsts])
 
     def aligned(self, message: list[Term]) -> Ownership:
-        """Move each bound to the end of its block, so that every block has one owner."""
+        """Move each bound to the nearer end of its block, so that every block has one owner."""
 
-        def block_end(bound: int) -> int:
+        def nearer_end(bound: int) -> int:
             term = next(term for term in message if bound <= term.span.stop)
             size = term.layout.block_size
-            return term.span[: size * ceil_div(bound - term.span.start, size)].stop
+            start = bound - (bound - term.span.start) % size
+            stop = min(start + size, term.span.stop)
+            return start if bound - start < stop - bound else stop
 
-        return Ownership(list(map(block_end, self.bounds)), self.owners)
+        return Ownership(list(map(nearer_end, self.bounds)), self.owners)
 
     def segments(self, span: range) -> Iterator[Segment]:
         """Yield the owners' parts of a range. None is empty."""

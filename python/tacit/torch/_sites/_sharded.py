@@ -16,13 +16,13 @@ from ..._errors import warn
 from ..._ffi._callbacks import PassKind
 from .._device import _staging
 from .._device._kernels import HostKernels, kernels_for
-from .._device._terms import MAX_BLOCK_SIZE, Term
+from .._device._terms import Term
 from .._device._update import Matrix, Piece, Update
 from .._replica._checksums import add_model_checksums
 from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
 from .._replica._ranks import Ranks
 from .._replica._waves import Wave, plan_waves
-from ._ownership import Ownership
+from ._ownership import MAX_SHIFT, Ownership
 
 
 class _Plan(NamedTuple):
@@ -62,9 +62,10 @@ class ShardedState:
         self._unaligned = Ownership.of(model, ranks.size)
         self._ownership = self._unaligned
         self._plans: dict[bool, _Plan] = {}  # by whether the pass encodes a message
-        # A segment later grows to the end of a block.
+        # A segment may grow at both ends when it is aligned with the blocks of a message.
+        # A rank's segments are far enough apart that these ranges do not overlap.
         self._held = [
-            model.span[owned.start : owned.stop + MAX_BLOCK_SIZE]
+            model.span[max(0, owned.start - MAX_SHIFT) : owned.stop + MAX_SHIFT]
             for owned in self._owned(model.span)
         ]
         self._offsets = [0, *itertools.accumulate(map(len, self._held))]

@@ -466,7 +466,11 @@ class Site:
 
 
 class Cluster:
-    """Starts sites, of which the first starts the job. Use it as a context manager."""
+    """Starts sites, of which the first starts the job. Use it as a context manager.
+
+    Attributes:
+        close_delay_s: How long the end of a connection takes to reach the other site.
+    """
 
     def __init__(self, directory, **options):
         self.directory, self.options = (
@@ -474,6 +478,7 @@ class Cluster:
             {"heartbeat_timeout_s": 2, "timeout_s": 90, **options},
         )
         self.sites, self.sent_bytes = {}, collections.Counter()  # by site
+        self.close_delay_s = 0
         self._connections, self._corrupts, self._servers = {}, set(), []
         self._sent, self._starved = collections.Counter(), set()  # by writer
         self._loop = asyncio.new_event_loop()
@@ -648,6 +653,7 @@ class Cluster:
                     if site.bytes_per_s:
                         await asyncio.sleep(len(data) / site.bytes_per_s)
         await self._pass_partition(ends)
+        await asyncio.sleep(self.close_delay_s)
         writer.close()
 
 

@@ -149,14 +149,24 @@ def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
         cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"
     ]
     cluster.await_training(*sites)
-    (first.directory / "leave").touch()
-    first.result()
-    wait_until(
-        lambda: all("not a majority" in site.output for site in others), 60, cluster.describe
-    )
-    (first.directory / "leave").unlink()
-    first.start()
-    cluster.await_training(*sites)
+
+    def leave_and_return():
+        pauses = {site: site.output.count("not a majority") for site in others}
+        cluster.close_delay_s = 1  # the others have time to start a generation before it exits
+        (first.directory / "leave").touch()
+        first.result()
+        cluster.close_delay_s = 0
+        wait_until(
+            lambda: all(site.output.count("not a majority") > pauses[site] for site in others),
+            60,
+            cluster.describe,
+        )
+        (first.directory / "leave").unlink()
+        first.start()
+        cluster.await_training(*sites)
+
+    leave_and_return()  # as the coordinator
+    leave_and_return()  # as another member
     cluster.finish(*sites)
 
 

@@ -11,9 +11,16 @@ void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> othe
 }
 
 void Forwarder::connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server) {
+  if (is_closed_) return;
   Link& link = add_link(std::move(client), std::move(server), {});
   write(link.server, 1);
   read(link.client);
+}
+
+void Forwarder::close() {
+  is_closed_ = true;
+  links_.clear();
+  open_ = 0;
 }
 
 Forwarder::Link& Forwarder::add_link(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server,

@@ -21,6 +21,8 @@ class Forwarder {
   void splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, tacit_rate_limit limit = {});
   // Like splice(), but first sends one byte to the client as a confirmation.
   void connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server);
+  // Closes all connections, and those that are later passed to connect().
+  void close();
   [[nodiscard]] std::size_t forwarded_bytes() const { return bytes_; }
   // Thread-safe.
   [[nodiscard]] bool is_idle() const { return open_ == 0; }
@@ -50,6 +52,7 @@ class Forwarder {
   std::map<std::pair<int, int>, double> due_s_;  // of the latest bytes from one machine to another
   std::atomic<std::size_t> open_ = 0;
   std::size_t bytes_ = 0;
+  bool is_closed_ = false;
 };
 
 }  // namespace tacit::tcp

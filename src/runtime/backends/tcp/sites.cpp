@@ -397,10 +397,11 @@ void SiteRendezvous::record_job_of(const Hello& other) {
 
 // Each member is dialed directly, because the coordinator may be leaving at the same time. A site that
 // forwards keeps its vote, so that the others wait for its return instead of leaving some of them behind.
+// It stops forwarding at once, or they could start a generation without it, in which it has no vote.
 std::vector<std::future<void>> SiteRendezvous::announce_departure() {
   std::vector<std::future<void>> deliveries;
   loop_.run([&] {
-    if (forwards_for_members()) return;
+    if (forwards_for_members()) return forwarder_.close();
     const Generation generation = members_.generation();
     Hello local = policy_.hello();
     local.purpose = ConnectionKind::departure;

@@ -284,7 +284,6 @@ def test_unequal_sites_miss_no_evaluation_and_select_one_model_despite_a_restart
     assert [one["sizes"][-1] for one in results] == [6, 6, 2]
 
 
-@pytest.mark.full
 def train_until_second_leaves(directory, **options):
     """Site b takes the first 60 of 180 steps."""
     model = torch.nn.Linear(1, 1)
@@ -297,6 +296,7 @@ def train_until_second_leaves(directory, **options):
         for _ in range(60 if is_second else 180):
             time.sleep(0.05 if len(site.sites) > 1 else 0)
             optimizer.step()
+            assert site.stats()["sites"] <= len(site.sites)  # both reflect a departure at once
         if is_second:
             site.close()
         return site.stats()
@@ -311,6 +311,7 @@ def test_the_summary_includes_a_site_that_has_left(cluster):
     assert f"b: {stats['share/b']:.0%})" in sites[0].output
 
 
+@pytest.mark.full
 def test_a_stalled_site_is_replaced_and_then_skips_ahead(cluster):
     sites = [
         cluster.add(

@@ -71,6 +71,10 @@ class Monitor:
         self._next_progress_s = self._idle_since_s + 1
         self._obstacle = ""  # that has been reported
 
+    def expire_status(self) -> None:
+        """Make the next `refresh` read the status, however recent the previous one is."""
+        self._refreshed_s = 0.0
+
     def refresh(self, session: Session, force: bool = False) -> None:
         """Publish this site's report, and read the others'. Does not wait for the network."""
         now_s = time.monotonic()

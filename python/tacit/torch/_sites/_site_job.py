@@ -232,9 +232,12 @@ class SiteJob(Job):
                 "a joining site has a more advanced model, so the job continues from that, at "
                 f"step {self._record.step}"
             )
-        # The flag outlasts its round, and the script may have changed the weights since.
-        has_advanced = self._record.step != previous.step or session.generation != self._generation
+        is_new_generation = session.generation != self._generation
         self._generation = session.generation
+        if is_new_generation:
+            self._monitor.expire_status()
+        # The flag outlasts its round, and the script may have changed the weights since.
+        has_advanced = self._record.step != previous.step or is_new_generation
         if StepFlag.NEW_SHARED_MODEL in flags and has_advanced:
             self._model.keep_shared(self._record.model_step)
         self._reports.own.model_step = self._model.step

@@ -135,6 +135,8 @@ def train(
         inputs = torch.randn(16 if steps else 256, 32, dtype=frozen.weight.dtype, device=device)
         optimizer.zero_grad()
         loss = (trained(inputs) - inputs[:, :7] - target_mean).square().mean()
+        if (directory / "diverge").exists():
+            loss = loss * torch.nan
         loss.backward()
         site.report_loss(loss)
         time.sleep(step_s)

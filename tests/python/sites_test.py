@@ -144,16 +144,17 @@ def test_a_first_site_that_has_rejoined_through_another_site_keeps_its_vote(clus
 
 
 @pytest.mark.full
-def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
+@pytest.mark.parametrize("cause", ["leave", "diverge"])
+def test_sites_wait_for_a_forwarding_site_that_has_exited(cluster, cause):
     first, *others = sites = [
         cluster.add(name, accepts=name == "a", save_every=5) for name in "abc"
     ]
     cluster.await_training(*sites)
 
-    def leave_and_return():
+    def exit_and_return():
         pauses = {site: site.output.count("not a majority") for site in others}
         cluster.close_delay_s = 1  # the others have time to start a generation before it exits
-        (first.directory / "leave").touch()
+        (first.directory / cause).touch()
         first.result()
         cluster.close_delay_s = 0
         wait_until(
@@ -161,12 +162,14 @@ def test_sites_wait_for_a_forwarding_site_that_has_left(cluster):
             60,
             cluster.describe,
         )
-        (first.directory / "leave").unlink()
+        (first.directory / cause).unlink()
         first.start()
         cluster.await_training(*sites)
 
-    leave_and_return()  # as the coordinator
-    leave_and_return()  # as another member
+    exit_and_return()  # as the coordinator
+    exit_and_return()  # as another member
+    # This would be the reason for a generation without it.
+    assert not any("site a failed" in site.output for site in others), cluster.describe()
     cluster.finish(*sites)
 
 

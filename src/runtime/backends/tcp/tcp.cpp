@@ -112,6 +112,7 @@ class TcpBackend final : public ProcessBackend,
   void log_generation();
   void check_links();
   void leave_if_stalled();
+  void report_failure(const std::exception& error);
   void depart(const std::string& reason);
   void begin_epoch();
   void destroy_transport();
@@ -388,12 +389,21 @@ void TcpBackend::close_engine() {
 void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::exception& error) {
   engine_.reset();
   if (rendezvous_done_ && !members_.failure()) {
-    control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
-    members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
+    report_failure(error);
     if (connects_sites()) depart(error.what());
   }
   destroy_transport();
   decisions().write("failure", "");
+}
+
+// The coordinator answers with a generation in which this rank has no vote. A forwarding site must keep its
+// vote, so that the others wait for its return, and therefore reports nothing.
+void TcpBackend::report_failure(const std::exception& error) {
+  bool is_forwarding = false;
+  loop_.run([&] { is_forwarding = rendezvous_->forwards_for_members(); });
+  if (is_forwarding) return;
+  control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
+  members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
 }
 
 void TcpBackend::depart(const std::string& reason) {

@@ -17,6 +17,7 @@ from torch.distributed.fsdp import fully_shard
 import job
 import tacit.torch
 from sites import SECRET, Cluster, free_port, train, wait_until
+from tacit.torch._sites._model import SiteModel
 
 NEVER = 10**9
 
@@ -577,6 +578,45 @@ def test_a_site_that_is_dropped_while_finishing_ends_with_a_warning(cluster):
     second.send_signal(signal.SIGCONT)
     assert second.result(), cluster.describe()
     assert "lost its connection while the job was ending" in second.output
+
+
+def fail_in_final_comparison(directory, cause, **options):
+    """Site a fails after the last round, when the sites read their models to compare them."""
+    directory = pathlib.Path(directory)
+    first_pid = directory.parent / "a" / "pid"
+    (directory / "pid").write_text(str(os.getpid()))
+
+    def read(*arguments, **values):
+        SiteModel._read = original_read
+        if directory.name == "a" and cause == "error":
+            raise RuntimeError("cannot read the model")
+        if directory.name == "b" and cause == "interrupt":
+            time.sleep(1)  # until site a waits for this one
+            os.kill(int(first_pid.read_text()), signal.SIGINT)
+            time.sleep(1)
+        return original_read(*arguments, **values)
+
+    original_read = SiteModel._read
+    model, optimizer, step = regression()
+    with tacit.torch.Site(model, optimizer, batch_size=8, min_sites=3, **options) as site:
+        while site.step < 100:
+            step()
+        SiteModel._read = read
+    return save(site, model)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("cause", ["error", "interrupt"])
+def test_sites_keep_their_model_if_the_forwarding_site_fails_after_the_last_round(cluster, cause):
+    program = "site_lifecycle_test.fail_in_final_comparison"
+    first, *others = (
+        cluster.add(name, accepts=name == "a", program=program, cause=cause, timeout_s=600)
+        for name in "abc"
+    )
+    assert first.result() is None
+    for site in others:
+        (saved,) = site.result(90)
+        assert error_of(saved) < 0.2 and "while the job was ending" in site.output
 
 
 def train_past_the_end(directory, late_steps, resumed=None, **options):

@@ -547,6 +547,11 @@ void Coordinator::deliver_when_flushed() {
 
 void Coordinator::queue_goodbye() {
   goodbye_sent_ = true;
+  // After the last round, the coordinator has no successor, so its failure ends the job on all sites.
+  if (const auto failure = members_.failure(); failure && members_.is_open() && !is_elastic()) {
+    const std::string message = members_.describe_rank(members_.rank()) + " failed: " + *failure;
+    broadcast(MessageType::failed, pack(FailureReport{.message = message.substr(0, max_failure_bytes)}));
+  }
   for (const auto& peer : ranks_) {
     if (peer->is_active()) peer->channel->send(MessageType::bye, "");
   }

@@ -396,12 +396,12 @@ void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::
   decisions().write("failure", "");
 }
 
-// The coordinator answers with a generation in which this rank has no vote. A forwarding site must keep its
+// An elastic job answers with a generation in which this rank has no vote. A forwarding site must keep its
 // vote, so that the others wait for its return, and therefore reports nothing.
 void TcpBackend::report_failure(const std::exception& error) {
   bool is_forwarding = false;
   loop_.run([&] { is_forwarding = rendezvous_->forwards_for_members(); });
-  if (is_forwarding) return;
+  if (is_forwarding && is_elastic()) return;
   control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
   members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
 }
@@ -410,6 +410,7 @@ void TcpBackend::depart(const std::string& reason) {
   members_.fail(reason);
   for (const auto& delivery : rendezvous_->announce_departure())
     delivery.wait_for(to_duration(dial_timeout_s));
+  if (ControlEndpoint* const control = control_plane_.control()) control->send_goodbye([] {});
 }
 
 std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {

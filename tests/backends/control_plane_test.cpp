@@ -570,31 +570,49 @@ TEST(Membership, DoesNotMistakeARestartedRankForTheOldCoordinator) {
   EXPECT_EQ(Job(157473).run(), "");
 }
 
-TEST(Membership, ALeavingSiteThatBecomesTheCoordinatorDoesNotFailTheOthers) {
-  VirtualClock clock;
-  FakeNetwork network{clock, Key(0)};
-  VirtualLoop loop(clock, [] {});
-  Membership members(1, 3, {}, true);
-  members.set_generation({2, {0, 1, 2}, ""});
-  members.mark_started(round_base(2) + 1);
-  members.fail("it has left the job");
-  ControlPlane control_plane(loop, members, {heartbeat_timeout_s, 300, 1}, {});
-  control_plane.lead("site 0 has left");
-  control_plane.set_elastic(true);
+// Site 1 of three, which has left the job. Site 2 takes it for the next coordinator.
+class LeavingSite : public testing::Test {
+ protected:
+  LeavingSite() {
+    members_.set_generation({2, {0, 1, 2}, ""});
+    members_.mark_started(round_base(2) + 1);
+    members_.fail("it has left the job");
+  }
+  std::vector<MessageType> answers_to_client() {
+    control_plane_.set_elastic(true);
+    auto client = std::make_unique<FakeStream>(network_, loop_, 2);
+    auto server = std::make_unique<FakeStream>(network_, loop_, 1);
+    FakeStream::connect(*client, *server);
+    std::vector<MessageType> received;
+    const auto record = [&](MessageType type, std::string_view) { received.push_back(type); };
+    const ControlChannel channel(std::move(client), {record, [](const std::string&) {}});
+    Hello hello;
+    hello.rank = 2;
+    hello.size = 3;
+    hello.purpose = ConnectionKind::control;
+    control_plane_.accept({std::move(server), hello, ""});
+    clock_.run_until(1);
+    return received;
+  }
 
-  auto client = std::make_unique<FakeStream>(network, loop, 2);
-  auto server = std::make_unique<FakeStream>(network, loop, 1);
-  FakeStream::connect(*client, *server);
-  std::vector<MessageType> received;
-  const auto record = [&](MessageType type, std::string_view) { received.push_back(type); };
-  ControlChannel channel(std::move(client), {record, [](const std::string&) {}});
-  Hello hello;
-  hello.rank = 2;
-  hello.size = 3;
-  hello.purpose = ConnectionKind::control;
-  control_plane.accept({std::move(server), hello, ""});
-  clock.run_until(1);
-  EXPECT_EQ(received, std::vector{MessageType::bye});
+  VirtualClock clock_;
+  FakeNetwork network_{clock_, Key(0)};
+  VirtualLoop loop_{clock_, [] {}};
+  Membership members_{1, 3, {}, true};
+  ControlPlane control_plane_{loop_, members_, {heartbeat_timeout_s, 300, 1}, {}};
+};
+
+TEST_F(LeavingSite, ThatBecomesTheCoordinatorDoesNotFailTheOthers) {
+  control_plane_.lead("site 0 has left");
+  EXPECT_EQ(answers_to_client(), std::vector{MessageType::bye});
+}
+
+TEST_F(LeavingSite, ThatWillNotTakeOverKeepsNoClientWaiting) {
+  auto client = std::make_unique<FakeStream>(network_, loop_, 1);
+  FakeStream coordinator(network_, loop_, 0);
+  FakeStream::connect(*client, coordinator);
+  control_plane_.follow({std::move(client), {}, "", "", false}, false);
+  EXPECT_EQ(answers_to_client(), std::vector{MessageType::bye});
 }
 
 // Site 2 as the new coordinator of sites that send heartbeats only on request.
@@ -657,6 +675,22 @@ TEST_F(SilentSites, AreAwaitedWithoutBusyWaiting) {
   silent.send(MessageType::heartbeat, pack(Status{}));
   clock_.run_until(4);
   EXPECT_FALSE(coordinator_->is_recovering());
+}
+
+TEST_F(SilentSites, AreNotAwaitedIfTheyLeaveAfterTheLastRound) {
+  take_over({2, 0, 1}, {2, 0, 1});
+  connect(0);
+  ControlChannel& leaving = connect(1);
+  clock_.run_until(0.5);
+  coordinator_->begin_generation(members_.generation().number);
+  control_plane_.set_elastic(false);
+  coordinator_->start_round(RoundKind::begin, "", [](const auto&) { return std::string(); });
+  clock_.run_until(2);
+  EXPECT_EQ(members_.failure(), std::nullopt);
+
+  leaving.send(MessageType::bye, "");
+  clock_.run_until(4);
+  EXPECT_NE(members_.failure().value_or("").find("left the job"), std::string::npos);
 }
 
 TEST_F(SilentSites, AreDroppedSoonerIfTheirPortIsClosed) {

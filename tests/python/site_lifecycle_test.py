@@ -583,7 +583,7 @@ def test_a_site_that_is_dropped_while_finishing_ends_with_a_warning(cluster):
 def fail_in_final_comparison(directory, cause, **options):
     """Site a fails after the last round, when the sites read their models to compare them."""
     directory = pathlib.Path(directory)
-    first_pid = directory.parent / "a" / "pid"
+    first = directory.parent / "a"
     (directory / "pid").write_text(str(os.getpid()))
 
     def read(*arguments, **values):
@@ -592,8 +592,8 @@ def fail_in_final_comparison(directory, cause, **options):
             raise RuntimeError("cannot read the model")
         if directory.name == "b" and cause == "interrupt":
             time.sleep(1)  # until site a waits for this one
-            os.kill(int(first_pid.read_text()), signal.SIGINT)
-            time.sleep(1)
+            os.kill(int((first / "pid").read_text()), signal.SIGINT)
+            wait_until(lambda: "KeyboardInterrupt" in (first / "output").read_text(), 60)
         return original_read(*arguments, **values)
 
     original_read = SiteModel._read

@@ -55,7 +55,10 @@ bool ControlPlane::expects(const Hello& client) const {
 }
 
 void ControlPlane::accept(AuthenticatedPeer peer) {
-  coordinator_ != nullptr ? coordinator_->accept(std::move(peer)) : pending_peers_.push_back(std::move(peer));
+  if (coordinator_ != nullptr) return coordinator_->accept(std::move(peer));
+  // A site that has left will not take over, so the client tries the next one.
+  if (members_.is_open() && members_.failure()) return control()->reject(std::move(peer), "");
+  pending_peers_.push_back(std::move(peer));
 }
 
 void ControlPlane::follow(DialResult connection, bool joining) {

@@ -569,7 +569,7 @@ void Coordinator::tick() {
   if (members_.failure() || goodbye_sent_) return;
   if (is_heartbeat_due()) send_heartbeats();
   check_heartbeats();
-  if (!members_.is_open()) check_round_timeout();  // a site that holds up the others leaves by itself
+  if (!members_.is_open() || !is_elastic()) check_round();
 }
 
 // Sends each rank the status of all others in one write.
@@ -620,8 +620,8 @@ void Coordinator::check_heartbeats() {
   for (const int rank : silent) state(rank).left = true;  // do not wait for its goodbye
 }
 
-// Late ranks do not time out as long as one of them makes progress.
-void Coordinator::check_round_timeout() {
+// Gives up on the ranks that a pending round lacks, if one has left or none makes progress.
+void Coordinator::check_round() {
   const auto pending = std::ranges::find_if(ranks_, [](const auto& peer) { return peer->part.has_value(); });
   if (pending == ranks_.end()) return;
   const std::string_view purpose = name_of((*pending)->part->kind);
@@ -643,6 +643,7 @@ void Coordinator::check_round_timeout() {
     progressing = progressing || ++peer.stalled_ticks <= policy_.timeout_s / tick_s_;
   }
   if (progressing || late.empty()) return;
+  if (members_.is_open()) return;  // sites have their own timeouts
   std::string lines = ". Last known status:";
   for (const int rank : late)
     lines += "\n" + (rank == members_.rank() ? members_.describe_rank(rank) : members_.last_status(rank));

@@ -78,7 +78,7 @@ class Coordinator final : public ControlEndpoint {
   [[nodiscard]] bool is_done() const { return pending_result_ && pending_result_->kind == RoundKind::finish; }
   void send_heartbeats();
   void check_heartbeats();
-  void check_round_timeout();
+  void check_round();
   [[nodiscard]] Generation next_generation(const std::vector<int>& lost, const std::string& reason) const;
   void continue_without(const std::vector<int>& lost, const std::string& reason,
                         const std::string& details = "", ErrorKind kind = ErrorKind::peer_lost);

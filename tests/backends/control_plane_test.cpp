@@ -570,29 +570,31 @@ TEST(Membership, DoesNotMistakeARestartedRankForTheOldCoordinator) {
   EXPECT_EQ(Job(157473).run(), "");
 }
 
-// Site 1 of three, which has left the job. Site 2 takes it for the next coordinator.
+// Site 1 of three, which leaves the job. Site 2 takes it for the next coordinator.
 class LeavingSite : public testing::Test {
  protected:
   LeavingSite() {
     members_.set_generation({2, {0, 1, 2}, ""});
     members_.mark_started(round_base(2) + 1);
-    members_.fail("it has left the job");
   }
-  std::vector<MessageType> answers_to_client() {
+  void follow_coordinator() {
+    auto client = std::make_unique<FakeStream>(network_, loop_, 1);
+    FakeStream::connect(*client, coordinator_);
+    control_plane_.follow({std::move(client), {}, "", "", false}, false);
+  }
+  void connect_client() {
     control_plane_.set_elastic(true);
     auto client = std::make_unique<FakeStream>(network_, loop_, 2);
     auto server = std::make_unique<FakeStream>(network_, loop_, 1);
     FakeStream::connect(*client, *server);
-    std::vector<MessageType> received;
-    const auto record = [&](MessageType type, std::string_view) { received.push_back(type); };
-    const ControlChannel channel(std::move(client), {record, [](const std::string&) {}});
+    const auto record = [this](MessageType type, std::string_view) { answers_.push_back(type); };
+    client_.emplace(std::move(client), ControlChannel::Callbacks{record, [](const std::string&) {}});
     Hello hello;
     hello.rank = 2;
     hello.size = 3;
     hello.purpose = ConnectionKind::control;
     control_plane_.accept({std::move(server), hello, ""});
-    clock_.run_until(1);
-    return received;
+    clock_.run_until(0.5);
   }
 
   VirtualClock clock_;
@@ -600,19 +602,34 @@ class LeavingSite : public testing::Test {
   VirtualLoop loop_{clock_, [] {}};
   Membership members_{1, 3, {}, true};
   ControlPlane control_plane_{loop_, members_, {heartbeat_timeout_s, 300, 1}, {}};
+  FakeStream coordinator_{network_, loop_, 0};
+  std::optional<ControlChannel> client_;
+  std::vector<MessageType> answers_;
 };
 
 TEST_F(LeavingSite, ThatBecomesTheCoordinatorDoesNotFailTheOthers) {
+  members_.fail("it has left the job");
   control_plane_.lead("site 0 has left");
-  EXPECT_EQ(answers_to_client(), std::vector{MessageType::bye});
+  connect_client();
+  EXPECT_EQ(answers_, std::vector{MessageType::bye});
 }
 
 TEST_F(LeavingSite, ThatWillNotTakeOverKeepsNoClientWaiting) {
-  auto client = std::make_unique<FakeStream>(network_, loop_, 1);
-  FakeStream coordinator(network_, loop_, 0);
-  FakeStream::connect(*client, coordinator);
-  control_plane_.follow({std::move(client), {}, "", "", false}, false);
-  EXPECT_EQ(answers_to_client(), std::vector{MessageType::bye});
+  members_.fail("it has left the job");
+  follow_coordinator();
+  connect_client();
+  EXPECT_EQ(answers_, std::vector{MessageType::bye});
+}
+
+TEST_F(LeavingSite, ReleasesAClientThatIsAlreadyWaiting) {
+  follow_coordinator();
+  connect_client();
+  EXPECT_TRUE(answers_.empty());
+
+  members_.fail("it has left the job");
+  control_plane_.send_goodbye();
+  clock_.run_until(1);
+  EXPECT_EQ(answers_, std::vector{MessageType::bye});
 }
 
 // Site 2 as the new coordinator of sites that send heartbeats only on request.
@@ -636,6 +653,12 @@ class SilentSites : public testing::Test {
     control_plane_.accept({std::move(server), hello, ""});
     const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
     return channels_.emplace_back(std::move(client), ignore);
+  }
+  void send_heartbeats_until(double end_s) {
+    while (clock_.now() < end_s) {
+      for (ControlChannel& channel : channels_) channel.send(MessageType::heartbeat, pack(Status{}));
+      clock_.run_until(std::min(end_s, clock_.now() + 0.1));
+    }
   }
 
   VirtualClock clock_;
@@ -685,23 +708,36 @@ TEST_F(SilentSites, AreNotAwaitedIfTheyLeaveAfterTheLastRound) {
   coordinator_->begin_generation(members_.generation().number);
   control_plane_.set_elastic(false);
   coordinator_->start_round(RoundKind::begin, "", [](const auto&) { return std::string(); });
-  clock_.run_until(2);
+  send_heartbeats_until(400);  // longer than the timeout, which does not apply to sites
   EXPECT_EQ(members_.failure(), std::nullopt);
 
   leaving.send(MessageType::bye, "");
-  clock_.run_until(4);
+  clock_.run_until(402);
   EXPECT_NE(members_.failure().value_or("").find("left the job"), std::string::npos);
+}
+
+TEST_F(SilentSites, AreFollowedOnlyIfTheyAreStillInTheJob) {
+  take_over({1, 2, 3}, {1, 2, 3});
+  FakeStream older(network_, loop_, 1);
+  const auto answer_probe = [&](std::uint64_t started_ms) {
+    auto stream = std::make_unique<FakeStream>(network_, loop_, 2);
+    FakeStream::connect(*stream, older);
+    probe_result_.stream = std::move(stream);
+    probe_result_.hello.rank = 1;
+    probe_result_.hello.epoch = 2;
+    probe_result_.hello.started_ms = started_ms;
+    clock_.run_until(clock_.now() + 4);
+    EXPECT_EQ(probe_result_.stream, nullptr);
+  };
+  answer_probe(0);
+  EXPECT_EQ(control_plane_.coordinator_rank(), 2);
+  answer_probe(1000);
+  EXPECT_EQ(control_plane_.coordinator_rank(), 1);
 }
 
 TEST_F(SilentSites, AreDroppedSoonerIfTheirPortIsClosed) {
   take_over({2, 0, 1, 3, 4}, {2, 0, 1, 3, 4});
   for (const int rank : {0, 1, 3, 4}) connect(rank);
-  const auto send_heartbeats_until = [this](double end_s) {
-    while (clock_.now() < end_s) {
-      for (ControlChannel& channel : channels_) channel.send(MessageType::heartbeat, pack(Status{}));
-      clock_.run_until(std::min(end_s, clock_.now() + 0.1));
-    }
-  };
   send_heartbeats_until(1);
 
   channels_.pop_back();

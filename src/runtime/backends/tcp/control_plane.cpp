@@ -61,6 +61,11 @@ void ControlPlane::accept(AuthenticatedPeer peer) {
   pending_peers_.push_back(std::move(peer));
 }
 
+void ControlPlane::reject_pending_peers(int coordinator) {
+  for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {}))
+    control()->reject(std::move(peer), "", coordinator);
+}
+
 void ControlPlane::follow(DialResult connection, bool joining) {
   if (joining) elastic_ = true;  // several coordinators may fail before the caller enables this
   const auto coordinator = static_cast<int>(connection.hello.rank);
@@ -79,10 +84,7 @@ void ControlPlane::follow(DialResult connection, bool joining) {
     }
     find_coordinator(std::move(succession), reason);
   };
-  const auto on_alive = [this, coordinator] {
-    for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {}))
-      control()->reject(std::move(peer), "", coordinator);
-  };
+  const auto on_alive = [this, coordinator] { reject_pending_peers(coordinator); };
   CoordinatorConnection link{coordinator, std::move(connection.stream), on_lost, on_alive, joining};
   if (members_.is_open()) {
     link.on_closed = [this, on_lost, joining, hello = connection.hello](const std::string& reason) {
@@ -109,6 +111,12 @@ void ControlPlane::reconnect(const Hello& coordinator, double until_s, const std
 
 void ControlPlane::dissolve(const std::string& reason) {
   coordinator_ != nullptr ? coordinator_->fail_job(reason) : members_.fail(reason);
+}
+
+void ControlPlane::send_goodbye() {
+  if (control() == nullptr) return;
+  loop_.post([this] { reject_pending_peers(); });
+  control()->send_goodbye([] {});
 }
 
 void ControlPlane::find_coordinator(std::vector<int> succession, const std::string& reason) {
@@ -144,7 +152,8 @@ void ControlPlane::probe_ranks(std::vector<int> others) {
     const auto started = members_.started_generation().number;  // 0 if this rank has only just joined
     if (result.stream && started > 0 && result.hello.epoch > started) return prober->fail_job(evicted_prefix);
     const bool was_restarted = started > 0 && result.hello.epoch == 0;
-    if (result.stream && is_older && !was_restarted) return follow(std::move(result), false);
+    const bool has_left = members_.is_open() && result.hello.started_ms == 0;
+    if (result.stream && is_older && !was_restarted && !has_left) return follow(std::move(result), false);
     probe_ranks(std::move(others));
   };
   dial_(next, is_older ? ConnectionKind::control : ConnectionKind::probe, std::move(on_result));

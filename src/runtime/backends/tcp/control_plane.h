@@ -41,9 +41,12 @@ class ControlPlane {
   void set_has_model(bool has_model) { has_model_ = has_model; }  // thread-safe
   // Makes this process leave the job. If it is the coordinator, all members leave.
   void dissolve(const std::string& reason);
+  // Ends the control connections of a site that has left, without waiting. Thread-safe.
+  void send_goodbye();
 
  private:
   void use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank);
+  void reject_pending_peers(int coordinator = -1);
   void reconnect(const Hello& coordinator, double until_s, const std::function<void()>& give_up);
   void find_coordinator(std::vector<int> succession, const std::string& reason);
   void probe_ranks(std::vector<int> others);

@@ -77,7 +77,7 @@ struct Hello : HelloHeader {
   // Set only by sites.
   std::string job_name;          // empty until the site knows its job
   Endpoint listener;             // its address is empty unless one is advertised
-  std::uint64_t started_ms = 0;  // the Unix time at which the running job was started
+  std::uint64_t started_ms = 0;  // the Unix time at which its job was started; 0 if it is in none
   bool has_quorum = false;
 };
 

@@ -322,7 +322,7 @@ void TcpBackend::leave_if_stalled() {
   members_.fail(fmt::format("{}: it has kept the other sites waiting for {:.3g} s", evicted_prefix,
                             settings_.timeout_s));
   rendezvous_->announce_departure();
-  control_plane_.control()->send_goodbye([] {});
+  control_plane_.send_goodbye();
 }
 
 void TcpBackend::defer_joins(bool defers) {
@@ -410,7 +410,7 @@ void TcpBackend::depart(const std::string& reason) {
   members_.fail(reason);
   for (const auto& delivery : rendezvous_->announce_departure())
     delivery.wait_for(to_duration(dial_timeout_s));
-  if (ControlEndpoint* const control = control_plane_.control()) control->send_goodbye([] {});
+  control_plane_.send_goodbye();
 }
 
 std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {

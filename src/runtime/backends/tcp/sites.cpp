@@ -282,6 +282,10 @@ DialResult SiteRendezvous::connect_to_coordinator() {
       coordinator.port = found.coordinator.port;
     });
     DialResult result = dial_once(coordinator, ConnectionKind::join);
+    if (result.stream && result.hello.started_ms == 0) {
+      loop_.run([&] { result.stream = nullptr; });
+      return {nullptr, {}, "", "the job's coordinator is starting or leaving"};
+    }
     result.error = "cannot connect to the job's coordinator at " + result.error;
     if (result.stream) loop_.run([&] { joined_ = result.hello, started_ms_ = joined_.started_ms, tick(); });
     return result;

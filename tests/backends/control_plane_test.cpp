@@ -635,6 +635,7 @@ TEST_F(LeavingSite, ReleasesAClientThatIsAlreadyWaiting) {
 // Site 2 as the new coordinator of sites that send heartbeats only on request.
 class SilentSites : public testing::Test {
  protected:
+  explicit SilentSites(bool is_open = true) : members_{2, 5, {}, is_open} {}
   void take_over(const std::vector<int>& started, const std::vector<int>& announced) {
     members_.set_generation({2, started, ""});
     members_.mark_started(round_base(2) + 1);
@@ -654,6 +655,15 @@ class SilentSites : public testing::Test {
     const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
     return channels_.emplace_back(std::move(client), ignore);
   }
+  void start_round_that_two_others_miss() {
+    take_over({2, 0, 1}, {2, 0, 1});
+    connect(0);
+    connect(1);
+    clock_.run_until(0.5);
+    coordinator_->begin_generation(members_.generation().number);
+    control_plane_.set_elastic(false);
+    coordinator_->start_round(RoundKind::begin, "", [](const auto&) { return std::string(); });
+  }
   void send_heartbeats_until(double end_s) {
     while (clock_.now() < end_s) {
       for (ControlChannel& channel : channels_) channel.send(MessageType::heartbeat, pack(Status{}));
@@ -664,7 +674,7 @@ class SilentSites : public testing::Test {
   VirtualClock clock_;
   FakeNetwork network_{clock_, Key(0)};
   VirtualLoop loop_{clock_, [] {}};
-  Membership members_{2, 5, {}, true};
+  Membership members_;
   DialResult probe_result_;
   ControlPlane control_plane_{loop_, members_, {10, 300, 1}, [this](int, ConnectionKind, const auto& done) {
                                 loop_.post([this, done] { done(std::exchange(probe_result_, {})); });
@@ -701,17 +711,11 @@ TEST_F(SilentSites, AreAwaitedWithoutBusyWaiting) {
 }
 
 TEST_F(SilentSites, AreNotAwaitedIfTheyLeaveAfterTheLastRound) {
-  take_over({2, 0, 1}, {2, 0, 1});
-  connect(0);
-  ControlChannel& leaving = connect(1);
-  clock_.run_until(0.5);
-  coordinator_->begin_generation(members_.generation().number);
-  control_plane_.set_elastic(false);
-  coordinator_->start_round(RoundKind::begin, "", [](const auto&) { return std::string(); });
+  start_round_that_two_others_miss();
   send_heartbeats_until(400);  // longer than the timeout, which does not apply to sites
   EXPECT_EQ(members_.failure(), std::nullopt);
 
-  leaving.send(MessageType::bye, "");
+  channels_.back().send(MessageType::bye, "");
   clock_.run_until(402);
   EXPECT_NE(members_.failure().value_or("").find("left the job"), std::string::npos);
 }
@@ -750,6 +754,20 @@ TEST_F(SilentSites, AreDroppedSoonerIfTheirPortIsClosed) {
   channels_.pop_back();
   send_heartbeats_until(4.7);
   EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1}));
+}
+
+// The same for a job with a fixed set of ranks.
+class SilentRanks : public SilentSites {
+ protected:
+  SilentRanks() : SilentSites(/*is_open=*/false) {}
+};
+
+TEST_F(SilentRanks, TimeOutTogether) {
+  start_round_that_two_others_miss();
+  send_heartbeats_until(295);
+  EXPECT_EQ(members_.failure(), std::nullopt);
+  send_heartbeats_until(305);
+  EXPECT_NE(members_.failure().value_or("").find("timed out after 300 s"), std::string::npos);
 }
 
 }  // namespace

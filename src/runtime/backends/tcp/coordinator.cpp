@@ -640,7 +640,7 @@ void Coordinator::check_round() {
     const bool own = rank == members_.rank();
     const Status status = own ? members_.local_status() : peer.status;
     if (own && !same_progress(status, std::exchange(peer.status, status))) peer.stalled_ticks = 0;
-    progressing = progressing || ++peer.stalled_ticks <= policy_.timeout_s / tick_s_;
+    if (++peer.stalled_ticks <= policy_.timeout_s / tick_s_) progressing = true;
   }
   if (progressing || late.empty()) return;
   if (members_.is_open()) return;  // sites have their own timeouts

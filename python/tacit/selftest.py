@@ -11,6 +11,7 @@ import contextlib
 import json
 import logging
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -87,6 +88,15 @@ def process_group(device: torch.device) -> Iterator[None]:
         dist.destroy_process_group()
 
 
+def lone_site(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike, location: str
+) -> Site:
+    """Start a job of one site. It avoids the default port, which a running job may have."""
+    with socket.create_server(("", 0)) as probe:
+        port = probe.getsockname()[1]
+    return Site(model, optimizer, method, batch_size=1, port=port, state_location=location)
+
+
 @contextlib.contextmanager
 def training(
     codec: str, gradient: torch.Tensor, location: str
@@ -95,7 +105,7 @@ def training(
     dist.broadcast(gradient, 0)
     model = torch.nn.ParameterList([torch.zeros_like(gradient)])
     model[0].grad, optimizer = gradient, torch.optim.SGD(model.parameters(), lr=1)
-    with Site(model, optimizer, sparse(codec), batch_size=1, state_location=location):
+    with lone_site(model, optimizer, sparse(codec), location):
         yield model[0], optimizer
 
 
@@ -145,7 +155,7 @@ def auto_learns(is_sharded: bool, device: torch.device) -> bool:
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     own = tokens[dist.get_rank() :: size]
     method = Recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
-    with Site(model, optimizer, method, batch_size=1, state_location="device"):
+    with lone_site(model, optimizer, method, "device"):
         for _ in range(100):
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(own), own).backward()

@@ -142,7 +142,8 @@ def save_on_the_host(device):
     dist.init_process_group(devices.backend(device))
     torch.__future__.set_swap_module_params_on_conversion(True)  # keeps the stand-in's parameters
     model = torch.nn.Linear(256, 256, device=device)  # large enough to be divided among the ranks
-    with tacit.torch.Site(model, torch.optim.SGD(model.parameters()), batch_size=1) as site:
+    optimizer = torch.optim.SGD(model.parameters())
+    with tacit.torch.Site(model, optimizer, batch_size=1, port=sites.free_port()) as site:
         before = model.weight.detach().cpu()
         with site.shared_model():
             model.cpu()

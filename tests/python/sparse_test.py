@@ -26,6 +26,11 @@ def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
         assert not selftest.matches_host("sparse", 1000, CPU)
 
 
+def test_the_self_test_runs_beside_another_job():
+    with selftest.process_group(CPU), selftest.training("sparse", torch.ones(10), "host"):
+        assert selftest.matches_host("sparse", 1000, CPU)
+
+
 @pytest.mark.fsdp
 def test_the_self_test_does_not_pass_the_averages_of_one_rank(monkeypatch, capsys, caplog):
     caplog.set_level("ERROR", "tacit")  # as main() does, but only for this test

@@ -46,9 +46,11 @@ class Regression(torch.nn.Module):
 
 
 def train(cluster, function, **options):
+    # Each site takes half of the 16 samples. The targets differ, so the result would otherwise
+    # depend on the sites' speeds.
+    options |= {"min_sites": 2, "part_multiple": 8}
     sites = [
-        cluster.add(name, 2, program=f"site_optimizers_test.{function}", min_sites=2, **options)
-        for name in "ab"
+        cluster.add(name, 2, program=f"site_optimizers_test.{function}", **options) for name in "ab"
     ]
     check_results(cluster, sites)
     return sites
@@ -110,6 +112,7 @@ def deepspeed_config(stage):
     return {
         "train_micro_batch_size_per_gpu": 8,
         "gradient_accumulation_steps": 2,
+        "gradient_clipping": 0,  # clipped gradients would cancel long before the mean target
         "zero_optimization": {"stage": stage},
         "optimizer": {
             "type": "Adam",
@@ -179,6 +182,7 @@ def train_with_trainer(directory, **options):
         adam_epsilon=1,
         adam_beta1=0.5,
         adam_beta2=0.9,
+        max_grad_norm=0,
         warmup_steps=5,
         deepspeed=config,
         disable_tqdm=True,

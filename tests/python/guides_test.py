@@ -295,8 +295,9 @@ class TestPyTorchGuide:
     @runs(save="torch.save(checkpoint", resume="checkpoint = torch.load(")
     def test_resuming(self, save, resume, backend, monkeypatch):
         monkeypatch.setenv("TACIT_BACKEND", backend)
-        monkeypatch.delenv("TACIT_PORT")
-        if not backend:  # each site saves its own checkpoint
+        if backend:
+            monkeypatch.delenv("TACIT_PORT")
+        else:  # each site saves its own checkpoint
             save = save.replace('"checkpoint.pt"', 'f"{rank}.pt"')
             resume = resume.replace('"checkpoint.pt"', 'f"{rank}.pt"')
         batch_size = 2 * 32 if backend else 32

@@ -375,6 +375,17 @@ def test_the_order_follows_a_state_that_is_restored_before_the_first_batch(clust
     assert first + second == expected
 
 
+@pytest.mark.parametrize(
+    ("sizes", "warnings"), [(6 * [8], 1), (6 * [14], 0), ([2, 16, 2, 16, 2, 16, 2], 0)]
+)
+def test_accumulation_that_the_script_has_not_declared_is_reported(sizes, warnings, caplog):
+    selection = Selection()
+    selection.portion = Portion(splits=True, start=0, stop=7, total=8, sites=2)
+    for size in sizes:
+        selection.split(torch.zeros(size), 16)
+    assert caplog.text.count("8 samples instead of 16") == len(caplog.records) == warnings
+
+
 def test_a_batch_is_not_split_along_time():
     selection = Selection()
     selection.portion = Portion(splits=True, total=2, sites=2)

@@ -45,10 +45,10 @@ class Regression(torch.nn.Module):
         }
 
 
-def train(cluster, function, **options):
-    # Each site takes half of the 16 samples. The targets differ, so the result would otherwise
-    # depend on the sites' speeds.
-    options |= {"min_sites": 2, "part_multiple": 8}
+def train(cluster, function, part_multiple=8, **options):
+    # The multiple leaves two parts, one for each site. The targets differ, so the result would
+    # otherwise depend on the sites' speeds.
+    options |= {"min_sites": 2, "part_multiple": part_multiple}
     sites = [
         cluster.add(name, 2, program=f"site_optimizers_test.{function}", **options) for name in "ab"
     ]
@@ -147,7 +147,10 @@ def train_with_deepspeed(directory, stage, **options):
     ) as site:
         get_batch = site.shard(lambda: torch.randn(8, 8))
         while not site.finished:
-            engine.backward(engine(get_batch())["loss"])
+            batch = get_batch()
+            assert len(batch) == 4 or site.step > STEPS // 2  # the other site may have left
+            time.sleep(0.05 if directory.endswith("b") else 0)  # must not change the weights
+            engine.backward(engine(batch)["loss"])
             engine.step()
             assert scheduler.last_batch_iteration + 1 == engine.global_steps == site.step
             if engine.micro_steps == 20:
@@ -160,7 +163,7 @@ def train_with_deepspeed(directory, stage, **options):
 
 @pytest.mark.parametrize("stage", [1, 2])
 def test_deepspeed_trains_and_resumes_from_the_shared_model(cluster, stage):
-    sites = train(cluster, "train_with_deepspeed", stage=stage)
+    sites = train(cluster, "train_with_deepspeed", part_multiple=4, stage=stage)
     check_results(cluster, [site.start() for site in sites])
     assert (
         sites[0].result()[0]["passes"] == 2 * (STEPS - 10)
@@ -182,7 +185,7 @@ def train_with_trainer(directory, **options):
         adam_epsilon=1,
         adam_beta1=0.5,
         adam_beta2=0.9,
-        max_grad_norm=0,
+        max_grad_norm=0,  # must match the configuration
         warmup_steps=5,
         deepspeed=config,
         disable_tqdm=True,

@@ -44,6 +44,11 @@ class ZeroOptimizer(torch.optim.Optimizer):
         """The optimizer that DeepSpeed steps."""
         return self._zero.optimizer
 
+    @property
+    def accumulation_steps(self) -> int:
+        """The micro-batches that the engine accumulates in each step."""
+        return int(self._zero.gradient_accumulation_steps)
+
     def step(self, closure: Any = None) -> Any:
         self._update_masters()
         self._step(closure)

@@ -80,6 +80,12 @@ class Replica:
         return max(map(largest_lr, self.optimizers))
 
     @property
+    def accumulation_steps(self) -> int | None:
+        """The micro-batches of a step, if the optimizer determines them."""
+        optimizer = self.optimizers[0]
+        return optimizer.accumulation_steps if isinstance(optimizer, ZeroOptimizer) else None
+
+    @property
     def is_adaptive(self) -> bool:
         """Whether an optimizer normalizes gradients.
 

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 
 from torch.utils._pytree import tree_leaves, tree_map
 
-from ..._errors import ConfigError
+from ..._errors import ConfigError, warn
+
+_MAX_SHORT_BATCHES = 3  # before a whole one; an epoch's last batch may be short
 
 
 class Batch(NamedTuple):
@@ -74,6 +76,7 @@ class Selection:
         self._multiple = multiple
         self._prefers_pairs = prefers_pairs
         self._is_batch_first = False  # until a whole micro-batch has shown it
+        self._short_batches = 0
         self._portion = multiprocessing.RawArray("q", Portion())
         self._is_used = multiprocessing.RawValue("b", False)
 
@@ -124,10 +127,25 @@ class Selection:
                 "samples first, pass a plain DataLoader to shard(), or set "
                 "TACIT_BATCH=keep-micro-batch on all sites"
             )
-        rows = self.rows(sizes.pop())
+        actual_size = sizes.pop()
+        self._check_size(actual_size, size)
+        rows = self.rows(actual_size)
         return tree_map(
             lambda value: value[rows] if _has_rows(value) else value, batch, is_leaf=_has_rows
         )
+
+    def _check_size(self, actual: int, expected: int) -> None:
+        """Warn if the micro-batches have far fewer parts than the job divides among the sites."""
+        if self._is_batch_first or 2 * actual > expected:
+            return
+        self._short_batches += 1
+        if self._short_batches == _MAX_SHORT_BATCHES:
+            warn(
+                f"micro-batches have {actual} samples instead of {expected}, so the sites' parts "
+                "may not match their speeds and their weights in the average; pass "
+                "accumulation_steps to shard() if the script accumulates gradients, or correct "
+                "batch_size"
+            )
 
 
 class Turn(NamedTuple):

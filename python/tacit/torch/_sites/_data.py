@@ -120,12 +120,18 @@ class Data:
         _check_type(data)
         if accumulation_steps is not None:
             self._set_accumulation_steps(accumulation_steps)
+        count = self._script.replica.accumulation_steps or self._accumulation_steps
+        if self._script.batch_size % count:
+            raise ConfigError(
+                f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
+            )
+        size = self._script.batch_size // count
         if isinstance(data, Iterator):
-            return self._shard_iterator(data)
+            return self._shard_iterator(data, size)
         if isinstance(data, Iterable):
-            self.shard_loader(data, Framework(self._accumulation_steps))
+            self.shard_loader(data, Framework(count))
             return data
-        batches = self._shard_iterator(data() for _ in itertools.count())
+        batches = self._shard_iterator((data() for _ in itertools.count()), size)
         return functools.partial(_next_batch, batches)
 
     def shard_loader(self, loader: Any, framework: Framework) -> bool:
@@ -203,16 +209,14 @@ class Data:
             )
 
     def _set_accumulation_steps(self, count: int) -> None:
-        if count < 1 or self._script.batch_size % count:
-            raise ConfigError(
-                f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
-            )
+        if count < 1:
+            raise ConfigError(f"accumulation_steps must be positive, got {count}")
         self._accumulation_steps = count
         self.omissions["accumulation"] = (
             "the script must accumulate site.accumulation_steps micro-batches in each step"
         )
 
-    def _shard_iterator(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def _shard_iterator(self, batches: Iterator[Any], size: int) -> Iterator[Any]:
         def has_begun() -> bool:
             return self._has_stepped or "accumulation" not in self.omissions or not is_resumed
 
@@ -224,8 +228,7 @@ class Data:
         if launch.has_backend and launch.is_distributed:
             return batches
         is_resumed = self._step > 0
-        size = self._script.batch_size // self._accumulation_steps
-        source = self._add_source(size, True, has_begun)
+        source = self._add_source(size, self._accumulation_steps > 1, has_begun)
         self.omissions["batches"] = (
             "the script must take its batches from the result of site.shard()"
         )

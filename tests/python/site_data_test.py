@@ -112,6 +112,7 @@ def test_a_lone_site_draws_the_same_numbers_as_the_script():
         (lambda site, loader: site.shard(list(loader)), r"site.shard\(iter\(batches\)\)"),
         (lambda site, loader: site.shard(torch.zeros(8, 4)), "pass a DataLoader"),
         (lambda site, loader: site.shard(loader, accumulation_steps=4), "shorten the dataset"),
+        (lambda site, loader: site.shard(loader, accumulation_steps=3), "all 3 micro-batches"),
         (
             lambda site, loader: next(site.shard(x for x in site.shard(loader))),
             "pass only one of them",
@@ -376,14 +377,19 @@ def test_the_order_follows_a_state_that_is_restored_before_the_first_batch(clust
 
 
 @pytest.mark.parametrize(
-    ("sizes", "warnings"), [(6 * [8], 1), (6 * [14], 0), ([2, 16, 2, 16, 2, 16, 2], 0)]
+    ("sizes", "expected_size", "warnings"),
+    [(6 * [8], 16, 1), (6 * [256], 512, 0), ([2, 16, 2, 16, 2, 16, 2], 16, 0)],
 )
-def test_accumulation_that_the_script_has_not_declared_is_reported(sizes, warnings, caplog):
-    selection = Selection()
-    selection.portion = Portion(splits=True, start=0, stop=7, total=8, sites=2)
+def test_micro_batches_that_are_too_small_for_a_sites_weight_are_reported(
+    sizes, expected_size, warnings, caplog
+):
+    selection = Selection(prefers_pairs=True)
+    pairs = expected_size // 2
+    selection.portion = Portion(splits=True, stop=7 * pairs // 8, total=pairs, sites=2)
     for size in sizes:
-        selection.split(torch.zeros(size), 16)
-    assert caplog.text.count("8 samples instead of 16") == len(caplog.records) == warnings
+        selection.split(torch.zeros(size), expected_size)
+    text = "computes 50% of each step but is weighted as if it computed 88%"
+    assert caplog.text.count(text) == len(caplog.records) == warnings
 
 
 def test_a_batch_is_not_split_along_time():

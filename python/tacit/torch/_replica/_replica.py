@@ -80,8 +80,8 @@ class Replica:
         return max(map(largest_lr, self.optimizers))
 
     @property
-    def accumulation_steps(self) -> int | None:
-        """The micro-batches of a step, if the optimizer determines them."""
+    def engine_micro_batches(self) -> int | None:
+        """The micro-batches that DeepSpeed accumulates in each step. None can be left out."""
         optimizer = self.optimizers[0]
         return optimizer.accumulation_steps if isinstance(optimizer, ZeroOptimizer) else None
 

@@ -11,7 +11,8 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from ..._errors import ConfigError, warn
 
-_MAX_SHORT_BATCHES = 3  # before a whole one; an epoch's last batch may be short
+_PART_TOLERANCE = 0.1  # as a fraction of a micro-batch
+_MISMATCHES_TO_WARN = 3  # one may be due to an epoch's short last batch
 
 
 class Batch(NamedTuple):
@@ -75,8 +76,8 @@ class Selection:
     def __init__(self, multiple: int = 1, prefers_pairs: bool = False) -> None:
         self._multiple = multiple
         self._prefers_pairs = prefers_pairs
-        self._is_batch_first = False  # until a whole micro-batch has shown it
-        self._short_batches = 0
+        self._has_seen_whole_batch = False  # which shows that the samples come first
+        self._mismatches = 0
         self._portion = multiprocessing.RawArray("q", Portion())
         self._is_used = multiprocessing.RawValue("b", False)
 
@@ -118,33 +119,36 @@ class Selection:
             return part
         columns = [value for value in tree_leaves(batch, _has_rows) if _has_rows(value)]
         sizes = set(map(len, columns))
-        self._is_batch_first |= sizes == {size}
+        self._has_seen_whole_batch |= sizes == {size}
         may_be_transposed = any(getattr(one, "shape", ())[1:2] == (size,) for one in columns)
-        if len(sizes) != 1 or max(sizes) > size or (may_be_transposed and not self._is_batch_first):
+        is_ambiguous = may_be_transposed and not self._has_seen_whole_batch
+        if len(sizes) != 1 or max(sizes) > size or is_ambiguous:
             raise ConfigError(
                 f"a micro-batch can be split only if it consists of tensors with {size} rows, in "
-                f"tuples, lists or dicts, but this one has the sizes {sorted(sizes)}; put the "
-                "samples first, pass a plain DataLoader to shard(), or set "
+                f"tuples, lists or dicts, but this one has the sizes {sorted(sizes)}; check that "
+                "batch_size includes all micro-batches of a step and that shard() gets one at a "
+                "time, put the samples first, pass a plain DataLoader to shard(), or set "
                 "TACIT_BATCH=keep-micro-batch on all sites"
             )
         actual_size = sizes.pop()
-        self._check_size(actual_size, size)
         rows = self.rows(actual_size)
+        self._check_part(rows.stop - rows.start, actual_size, size)
         return tree_map(
             lambda value: value[rows] if _has_rows(value) else value, batch, is_leaf=_has_rows
         )
 
-    def _check_size(self, actual: int, expected: int) -> None:
-        """Warn if the micro-batches have far fewer parts than the job divides among the sites."""
-        if self._is_batch_first or 2 * actual > expected:
+    def _check_part(self, taken: int, actual_size: int, size: int) -> None:
+        """Warn if the micro-batches are smaller than expected, and too small for this portion."""
+        fraction = self.portion.fraction
+        if self._has_seen_whole_batch or abs(taken / actual_size - fraction) <= _PART_TOLERANCE:
             return
-        self._short_batches += 1
-        if self._short_batches == _MAX_SHORT_BATCHES:
+        self._mismatches += 1
+        if self._mismatches == _MISMATCHES_TO_WARN:
             warn(
-                f"micro-batches have {actual} samples instead of {expected}, so the sites' parts "
-                "may not match their speeds and their weights in the average; pass "
-                "accumulation_steps to shard() if the script accumulates gradients, or correct "
-                "batch_size"
+                f"micro-batches have {actual_size} samples instead of {size}, so this site "
+                f"computes {taken / actual_size:.0%} of each step but is weighted as if it "
+                f"computed {fraction:.0%}; pass shard() a DataLoader, or accumulation_steps if "
+                "the script accumulates gradients"
             )
 
 

@@ -120,11 +120,8 @@ class Data:
         _check_type(data)
         if accumulation_steps is not None:
             self._set_accumulation_steps(accumulation_steps)
-        count = self._script.replica.accumulation_steps or self._accumulation_steps
-        if self._script.batch_size % count:
-            raise ConfigError(
-                f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
-            )
+        count = self._script.replica.engine_micro_batches or self._accumulation_steps
+        self._check_micro_batches(count)
         size = self._script.batch_size // count
         if isinstance(data, Iterator):
             return self._shard_iterator(data, size)
@@ -208,9 +205,14 @@ class Data:
                 "has its own dataset"
             )
 
+    def _check_micro_batches(self, count: int) -> None:
+        if count < 1 or self._script.batch_size % count:
+            raise ConfigError(
+                f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
+            )
+
     def _set_accumulation_steps(self, count: int) -> None:
-        if count < 1:
-            raise ConfigError(f"accumulation_steps must be positive, got {count}")
+        self._check_micro_batches(count)
         self._accumulation_steps = count
         self.omissions["accumulation"] = (
             "the script must accumulate site.accumulation_steps micro-batches in each step"

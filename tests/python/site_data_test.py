@@ -224,6 +224,21 @@ def test_parts_are_a_multiple_that_the_user_sets(cluster):
     assert [set(map(len, epochs[0])) for epochs in sites] == [{8}, {4}]
 
 
+def take_batches_of_four(directory, **options):
+    model, optimizer = make_script()
+    with tacit.torch.Site(model, optimizer, batch_size=4, **options) as site:
+        for _ in site.shard(DataLoader(range(8), 4)):
+            optimizer.step()
+
+
+@pytest.mark.parametrize(("multiple", "hints"), [(None, 1), (1, 0)])
+def test_even_parts_that_cannot_follow_the_speeds_are_explained(cluster, multiple, hints):
+    cluster.options |= {"min_sites": 2, "part_multiple": multiple}
+    sites = [cluster.add(name, program="site_data_test.take_batches_of_four") for name in "ab"]
+    cluster.results(sites)
+    assert [site.output.count("TACIT_PART_MULTIPLE=1") for site in sites] == [hints, hints]
+
+
 def test_the_processes_of_a_launch_take_the_batches_of_one_order_in_turn():
     first, second = job.run("site_data_test.iterate_epochs", 2, directory="", kind="same loader")
     assert len(first[0]) == len(second[0]) == 4

@@ -81,7 +81,7 @@ class Replica:
 
     @property
     def engine_micro_batches(self) -> int | None:
-        """The micro-batches that DeepSpeed accumulates in each step. None can be left out."""
+        """The micro-batches that DeepSpeed accumulates in each step, if it is in use."""
         optimizer = self.optimizers[0]
         return optimizer.accumulation_steps if isinstance(optimizer, ZeroOptimizer) else None
 

@@ -337,7 +337,9 @@ class Data:
 
     def _divide(self, batch: Batch) -> None:
         if batch.parts == 1:
-            self._why_not = "the batch has no parts that tacit can give to different sites"
+            self._why_not = (
+                "tacit can neither split a micro-batch nor give whole ones to different sites"
+            )
         elif self._may_divide():
             self.selection = Selection(self._multiple(), batch.prefers_pairs)
             self._why_not = ""
@@ -368,6 +370,12 @@ class Data:
             inform(
                 "smaller micro-batches affect batch normalization and in-batch negatives; to "
                 "forbid them, set TACIT_BATCH=keep-micro-batch"
+            )
+        has_one_pair_each = portion.splits and 1 < portion.sites == portion.total < self._parts
+        if has_one_pair_each and not self._script.options.part_multiple:
+            inform(
+                "parts are even, so a slow site cannot take a smaller one; if the script accepts "
+                "odd micro-batches, set TACIT_PART_MULTIPLE=1 on all sites"
             )
         if portion.sites > self._parts:
             warn(

@@ -113,6 +113,7 @@ def test_a_lone_site_draws_the_same_numbers_as_the_script():
         (lambda site, loader: site.shard(torch.zeros(8, 4)), "pass a DataLoader"),
         (lambda site, loader: site.shard(loader, accumulation_steps=4), "shorten the dataset"),
         (lambda site, loader: site.shard(loader, accumulation_steps=3), "all 3 micro-batches"),
+        (lambda site, loader: site.shard(loader, accumulation_steps=0), "must be positive"),
         (
             lambda site, loader: next(site.shard(x for x in site.shard(loader))),
             "pass only one of them",
@@ -393,7 +394,13 @@ def test_the_order_follows_a_state_that_is_restored_before_the_first_batch(clust
 
 @pytest.mark.parametrize(
     ("sizes", "expected_size", "warnings"),
-    [(6 * [8], 16, 1), (6 * [256], 512, 0), ([2, 16, 2, 16, 2, 16, 2], 16, 0)],
+    [
+        (6 * [8], 16, 1),
+        (6 * [14], 16, 0),
+        (6 * [0], 16, 0),
+        (6 * [256], 512, 0),
+        ([2, 16, 2, 16, 2, 16, 2], 16, 0),
+    ],
 )
 def test_micro_batches_that_are_too_small_for_a_sites_weight_are_reported(
     sizes, expected_size, warnings, caplog

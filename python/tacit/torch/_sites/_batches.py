@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from ..._errors import ConfigError, warn
 
-_PART_TOLERANCE = 0.1  # as a fraction of a micro-batch
+_PART_TOLERANCE = 0.25  # relative to a site's intended part
 _MISMATCHES_TO_WARN = 3  # one may be due to an epoch's short last batch
 
 
@@ -140,15 +140,16 @@ class Selection:
     def _check_part(self, taken: int, actual_size: int, size: int) -> None:
         """Warn if the micro-batches are smaller than expected, and too small for this portion."""
         fraction = self.portion.fraction
-        if self._has_seen_whole_batch or abs(taken / actual_size - fraction) <= _PART_TOLERANCE:
+        intended = fraction * actual_size
+        if self._has_seen_whole_batch or abs(taken - intended) <= _PART_TOLERANCE * intended:
             return
         self._mismatches += 1
         if self._mismatches == _MISMATCHES_TO_WARN:
             warn(
                 f"micro-batches have {actual_size} samples instead of {size}, so this site "
                 f"computes {taken / actual_size:.0%} of each step but is weighted as if it "
-                f"computed {fraction:.0%}; pass shard() a DataLoader, or accumulation_steps if "
-                "the script accumulates gradients"
+                f"computed {fraction:.0%}; check batch_size, and pass shard() a DataLoader, or "
+                "accumulation_steps if the script accumulates gradients"
             )
 
 

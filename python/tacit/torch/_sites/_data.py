@@ -59,7 +59,7 @@ class Data:
         self._missed_steps = start.position.missed_steps
         self._sizes: list[int] = []  # of each source's micro-batches
         self._accumulation_steps = 1
-        self._parts = 1  # into which the batch can be divided
+        self._division = Batch()  # the parts into which the batch can be divided
         self._framework = Framework()
         self._why_not = "the script does not pass its data to site.shard()"  # until the user knows
         self._has_stepped = False
@@ -206,12 +206,14 @@ class Data:
             )
 
     def _check_micro_batches(self, count: int) -> None:
-        if count < 1 or self._script.batch_size % count:
+        if self._script.batch_size % count:
             raise ConfigError(
                 f"batch_size, {self._script.batch_size}, must include all {count} micro-batches"
             )
 
     def _set_accumulation_steps(self, count: int) -> None:
+        if count < 1:
+            raise ConfigError(f"accumulation_steps must be positive, got {count}")
         self._check_micro_batches(count)
         self._accumulation_steps = count
         self.omissions["accumulation"] = (
@@ -337,13 +339,11 @@ class Data:
 
     def _divide(self, batch: Batch) -> None:
         if batch.parts == 1:
-            self._why_not = (
-                "tacit can neither split a micro-batch nor give whole ones to different sites"
-            )
+            self._why_not = "its micro-batches can be neither split nor given to different sites"
         elif self._may_divide():
             self.selection = Selection(self._multiple(), batch.prefers_pairs)
             self._why_not = ""
-            self._parts = batch.parts
+            self._division = batch
             self._announce_length()
         if not self._driver.launch.has_backend:
             self._driver.describe_batch(batch if self.selection else Batch())
@@ -371,15 +371,15 @@ class Data:
                 "smaller micro-batches affect batch normalization and in-batch negatives; to "
                 "forbid them, set TACIT_BATCH=keep-micro-batch"
             )
-        has_one_pair_each = portion.splits and 1 < portion.sites == portion.total < self._parts
-        if has_one_pair_each and not self._script.options.part_multiple:
+        batch = self._division
+        if portion.splits and batch.prefers_pairs and 2 < batch.groups == 2 * portion.sites:
             inform(
                 "parts are even, so a slow site cannot take a smaller one; if the script accepts "
                 "odd micro-batches, set TACIT_PART_MULTIPLE=1 on all sites"
             )
-        if portion.sites > self._parts:
+        if portion.sites > batch.parts:
             warn(
-                f"the batch has only {self._parts} parts for {portion.sites} sites, so some repeat "
+                f"the batch has only {batch.parts} parts for {portion.sites} sites, so some repeat "
                 "the work of others; use a larger batch, or set TACIT_BATCH=grow on all sites"
             )
 

@@ -1,7 +1,9 @@
 """Coordinates the ranks of one replica."""
 
+import atexit
 import contextlib
 import datetime
+import functools
 import pickle
 import time
 from collections.abc import Callable
@@ -16,6 +18,18 @@ from .._device._group import destroy
 
 _Result = TypeVar("_Result")
 _KEEP_ALIVE_S = 5
+_EXIT_PAUSE_S = 0.2
+
+
+@functools.cache
+def _pause_at_exit() -> None:
+    """Give Gloo's threads the GIL, which they need to free the tensors of the last collective.
+
+    They abort the process if they still wait for it when the interpreter shuts down (PyTorch's
+    issue 190489). A pause only makes that unlikely, but joining them would require freeing every
+    group, and DDP keeps the script's alive.
+    """
+    atexit.register(time.sleep, _EXIT_PAUSE_S)
 
 
 class Ranks:
@@ -40,6 +54,8 @@ class Ranks:
         self.partition = partition or [list(range(size))]
         self.members = next(members for members in self.partition if rank in members)
         self.rank, self.size = self.members.index(rank), len(self.members)
+        if size > 1:
+            _pause_at_exit()
         has_peers = size > len(self.partition)
         self.group: Any = (
             dist.new_subgroups_by_enumeration(self.partition, timeout, backend="gloo")[0]

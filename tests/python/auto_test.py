@@ -205,26 +205,36 @@ def test_warns_during_training_about_a_slow_rank_but_not_about_a_pause():
     assert "rank 2 takes" in warning
 
 
-def keep_steady_update(step_s, backend):
+def keep_steady_update(backend, step_s=0, idle_steps=0, **recipe):
     """Return the fraction of a small, noisy update that reaches the final model."""
     torch.set_num_threads(1)
     torch.manual_seed(rank())
     model = torch.nn.Linear(256, 256, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), 1e-5)
     options = {"backend": backend} if backend else site_options()
-    with make_site(model, optimizer, "auto", **options):
+    with make_site(model, optimizer, "auto", **options, **recipe):
         before = model.weight.detach().clone()
         for _ in range(600):
             time.sleep(step_s)
             model.weight.grad = 0.2 + 0.3 * torch.randn(256, 256)
+            optimizer.step()
+        model.weight.grad.zero_()
+        for _ in range(idle_steps):
             optimizer.step()
     return float((before - model.weight.detach()).mean()) / (600 * 1e-5 * 0.2)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
-@pytest.mark.parametrize("step_s", [0, 0.005])
-def test_a_steady_update_reaches_the_final_model(step_s, backend):
-    assert (
-        0.9 < job.run("auto_test.keep_steady_update", 4, step_s=step_s, backend=backend)[0] < 1.05
-    )
+def test_a_steady_update_reaches_the_final_model(backend):
+    fractions = job.run("auto_test.keep_steady_update", 4, backend=backend, step_s=0.005)
+    assert 0.9 < fractions[0] < 1.05
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
+def test_very_sparse_messages_delay_an_update_but_lose_none_of_it(backend):
+    # An element waits for 1,000 steps on average.
+    plan = {"schedule": "every(4)", "delay": 4, "global_codec": "sparse(density=0.004)"}
+    fractions = job.run("auto_test.keep_steady_update", 4, backend=backend, idle_steps=4000, **plan)
+    assert fractions[0] == pytest.approx(1, abs=0.01)

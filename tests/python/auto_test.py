@@ -234,7 +234,11 @@ def test_a_steady_update_reaches_the_final_model(backend):
 @pytest.mark.full
 @pytest.mark.parametrize("backend", ["", "tcp"], ids=["sites", "tcp"])
 def test_very_sparse_messages_delay_an_update_but_lose_none_of_it(backend):
-    # An element waits for 1,000 steps on average.
+    # An element is sent about every 1,000 steps.
     plan = {"schedule": "every(4)", "delay": 4, "global_codec": "sparse(density=0.004)"}
-    fractions = job.run("auto_test.keep_steady_update", 4, backend=backend, idle_steps=4000, **plan)
-    assert fractions[0] == pytest.approx(1, abs=0.01)
+    at_once, later = (
+        job.run("auto_test.keep_steady_update", 4, backend=backend, idle_steps=steps, **plan)[0]
+        for steps in (0, 4000)
+    )
+    assert at_once < 0.5
+    assert later == pytest.approx(1, abs=0.01)

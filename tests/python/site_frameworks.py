@@ -275,6 +275,7 @@ def train_with_trl(directory, kind, **options):
     Return the samples, and the groups' sizes.
     """
     from datasets import Dataset
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
     from transformers import ByT5Tokenizer
     from trl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
@@ -286,6 +287,8 @@ def train_with_trl(directory, kind, **options):
         return [float(len(text)) for text in completions]
 
     torch.set_num_threads(1)
+    # The log includes the other site only if the run outlasts the interval between its reports.
+    register_optimizer_step_pre_hook(lambda *_: time.sleep(0.08))
     seen, sizes, model = [], set(), language_model()
     common = {
         "max_steps": 60,

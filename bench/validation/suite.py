@@ -29,4 +29,7 @@ WORKLOADS = {
     "lora": Workload("BERT-Tiny with LoRA, AdamW", 16, 400, (0.003, 0.006, 0.012), step_s=0.12),
     "gru": Workload("GRU, RMSprop without momentum", 32, 600, (0.006, 0.012, 0.024)),
     "long": Workload("MLP language model, AdamW", 64, 10_000, (0.004, 0.008, 0.016), step_s=0.04),
+    "transformer": Workload(
+        "Transformer language model, AdamW", 16, 10_000, (0.002, 0.004, 0.008), step_s=0.06
+    ),
 }

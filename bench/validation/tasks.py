@@ -24,6 +24,7 @@ class Task(nn.Module):
     """
 
     max_gradient_norm = 1.0
+    weight_decay = 0.05
 
     def batch(self, samples):
         """Returns the arguments of the forward pass."""
@@ -32,7 +33,7 @@ class Task(nn.Module):
     def optimizer(self, lr):
         trained = [p for p in self.parameters() if p.requires_grad]
         groups = [
-            {"params": [p for p in trained if p.dim() > 1], "weight_decay": 0.05},
+            {"params": [p for p in trained if p.dim() > 1], "weight_decay": self.weight_decay},
             {"params": [p for p in trained if p.dim() == 1], "weight_decay": 0},
         ]
         return torch.optim.AdamW(groups, lr, fused=True)
@@ -228,6 +229,35 @@ class Mlp(Task):
         return functional.cross_entropy(self.layers(sequences[:, :-1]), sequences[:, -1])
 
 
+class Transformer(Task):
+    """A decoder that predicts the next character."""
+
+    weight_decay = 0.1
+
+    def __init__(self, context=32, width=64):
+        super().__init__()
+        alphabet, tokens = characters("wikitext-2/train.txt")
+        self.samples, self.held_out = windows(tokens, context + 1)
+        self.mask = nn.Transformer.generate_square_subsequent_mask(context)
+        self.embedding = nn.Embedding(alphabet, width)
+        self.position = nn.Embedding(context, width)
+        for embedding in (self.embedding, self.position):
+            nn.init.normal_(embedding.weight, std=0.02)
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(
+                width, 2, 4 * width, 0, "gelu", batch_first=True, norm_first=True
+            )
+            for _ in range(2)
+        )
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, alphabet))
+
+    def forward(self, sequences):
+        hidden = self.embedding(sequences[:, :-1]) + self.position.weight
+        for block in self.blocks:
+            hidden = block(hidden, self.mask, is_causal=True)
+        return functional.cross_entropy(self.head(hidden).flatten(0, 1), sequences[:, 1:].flatten())
+
+
 TASKS = {
     "vit": Vit,
     "resnet": ResNet,
@@ -235,4 +265,5 @@ TASKS = {
     "lora": Lora,
     "gru": Gru,
     "long": Mlp,
+    "transformer": Transformer,
 }

@@ -46,8 +46,12 @@ class Training:
         task = self.task.eval()
         torch.manual_seed(0)
         total = sum(len(part) * task(*task.batch(part)).item() for part in task.held_out.split(256))
-        parameters = sum(p.numel() for p in task.parameters() if p.requires_grad)
-        result = {"loss": round(total / len(task.held_out), 6), "parameters": parameters}
+        trained = {name: p for name, p in task.named_parameters() if p.requires_grad}
+        result = {
+            "loss": round(total / len(task.held_out), 6),
+            "parameters": sum(p.numel() for p in trained.values()),
+            "norms": {name: round(float(p.norm()), 3) for name, p in trained.items()},
+        }
         print(json.dumps(result | details), flush=True)
 
 

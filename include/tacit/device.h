@@ -54,14 +54,23 @@ typedef struct tacit_rows {
   float* own;          /* receives this site's moments */
 } tacit_rows;
 
+/* The fraction of the elements from `first` on that the optimizer's weight decay has removed since the last
+ * pass. It applies up to the `first` of the next entry, or else to the end of the model. */
+typedef struct tacit_weight_decay {
+  size_t first;
+  float fraction;
+} tacit_weight_decay;
+
 /* The operations of tacit_storage.run_pass. Each first adds the terms of `mean` to the shared model, in order
  * and without fused multiply-add. The model is the sum of the shared model, the `drift` that the last pass
  * has set, and the `change` that training has made since. */
 typedef enum tacit_pass_kind {
-  /* update = factor * row weights * change
-   * residual = decay * residual + update
+  /* decayed = weight decay's fraction * (shared + drift)
+   * change = change + decayed
+   * update = factor * row weights * change
+   * residual = decay * residual + update - decayed
    * encode residual + lead * update into `own`, and subtract the decoded message from the residual
-   * drift = keep * (drift + update - mean) + own + share * residual
+   * drift = keep * (drift + update - decayed - mean) + own + share * residual
    * change = 0 */
   TACIT_PASS_SEND = 0,
   /* residual = residual + own
@@ -80,6 +89,8 @@ typedef struct tacit_pass {
   long long model_step; /* the job's steps in the shared model after the pass */
   const tacit_rows* matrices;
   size_t matrix_count;
+  const tacit_weight_decay* weight_decays; /* none, or in ascending order from element 0 */
+  size_t weight_decay_count;
   float factor, decay, lead, share, keep;
   size_t sample_stride, sample_count;
   /* The results, which are zero on entry. */

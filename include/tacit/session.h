@@ -42,6 +42,11 @@ class Session {
   // Connects to the other ranks and copies rank 0's model to all of them.
   void start() { check(tacit_start(get())); }
 
+  // Declares each parameter tensor's decoupled weight decay, as in AdamW. Call it after start().
+  void set_weight_decay(const std::vector<double>& decays) {
+    check(tacit_set_weight_decay(get(), decays.data(), decays.size()));
+  }
+
   [[nodiscard]] int rank() const { return tacit_rank(get()); }
   [[nodiscard]] int size() const { return tacit_size(get()); }
   // Returns a number that increases with each membership change, after which rank and size may differ.

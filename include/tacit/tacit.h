@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 12
+#define TACIT_ABI 13
 
 typedef struct tacit_session tacit_session;
 
@@ -112,10 +112,11 @@ typedef enum tacit_step_flag {
 
 /* The bits of tacit_method_flags. */
 typedef enum tacit_method_flag {
-  TACIT_METHOD_LOOKAHEAD = 1,      /* it adds sparse updates to a shared model, as `auto` does */
-  TACIT_METHOD_GRADIENTS = 2,      /* it reads gradients, except on a site with lookahead */
-  TACIT_METHOD_LOSS = 4,           /* its schedule adapts to the loss */
-  TACIT_METHOD_OPTIMIZER_STATE = 8 /* it averages or resets the optimizer's state */
+  TACIT_METHOD_LOOKAHEAD = 1,       /* it adds sparse updates to a shared model, as `auto` does */
+  TACIT_METHOD_GRADIENTS = 2,       /* it reads gradients, except on a site with lookahead */
+  TACIT_METHOD_LOSS = 4,            /* its schedule adapts to the loss */
+  TACIT_METHOD_OPTIMIZER_STATE = 8, /* it averages or resets the optimizer's state */
+  TACIT_METHOD_RUN_LENGTH = 16      /* it needs the setting `steps`, given the current `steps_per_epoch` */
 } tacit_method_flag;
 
 /* A site's batch. Sites divide it if it has several micro-batches or groups. */
@@ -170,6 +171,7 @@ int tacit_open(const char* method, tacit_session** session);
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
  *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
+ *                        With AdamW, also call tacit_set_weight_decay.
  *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
@@ -258,6 +260,12 @@ int tacit_set_step_time(tacit_session* session, double seconds);
 /* Replaces the learning rate of the step that has begun, for a caller that chooses it only after the
  * gradients have been averaged. Optional. Returns a tacit_status. */
 int tacit_set_lr(tacit_session* session, double lr);
+
+/* Declares the optimizer's decoupled weight decay, as in AdamW: each update from the next tacit_end_step on
+ * multiplies parameter tensor k by 1 - lr * decays[k]. `auto` then scales only the rest of the update. Leave
+ * out an L2 penalty that is added to the gradient. `count` is the number of parameter tensors. Call it after
+ * tacit_start, and again if the values change. Optional. Returns a tacit_status. */
+int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count);
 
 /* ---- Sites ----
  *

@@ -65,7 +65,7 @@ class Session:
         state_count: Number of `Role.OPTIMIZER_STATE` lists that the caller can bind, such as 2 for
             Adam.
         adaptive_optimizer: Whether the length of an update is independent of the scale of the
-            gradient, as with Adam.
+            gradient, as with Adam. With AdamW, also call `set_weight_decay`.
         embeddings: Names of the parameters whose rows are looked up, as by token.
 
     Raises:
@@ -205,6 +205,18 @@ class Session:
         # This also keeps the session alive after the function that created it has returned.
         atexit.register(self._at_exit)
         self._call(library.tacit_start)
+
+    def set_weight_decay(self, decays: Sequence[float]) -> None:
+        """Declare the optimizer's decoupled weight decay, so that `auto` does not scale it.
+
+        Call this after `start`, and again if the values change.
+
+        Args:
+            decays: For each bound parameter, the coefficient with which an update multiplies it
+                by `1 - lr * decay`, as in AdamW. An L2 penalty in the gradient does not count.
+        """
+        values = (ctypes.c_double * len(decays))(*decays)
+        check(library.tacit_set_weight_decay(self._handle, values, len(values)))
 
     def begin_step(self, lr: float, loss: float = math.nan, *, valid: bool = True) -> bool:
         """Begin a step after computing a batch's gradients; average them if the method needs it.
@@ -430,8 +442,8 @@ class Session:
             self.close()
 
 
-def method_flags(method: MethodLike) -> MethodFlag:
-    with contextlib.closing(Session(method)) as session:
+def method_flags(method: MethodLike, steps_per_epoch: int | None = None) -> MethodFlag:
+    with contextlib.closing(Session(method, steps_per_epoch=steps_per_epoch)) as session:
         return MethodFlag(check(library.tacit_method_flags(session._handle)))
 
 

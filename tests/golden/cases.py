@@ -616,6 +616,12 @@ def lookahead_cases():
         steps=32,
     )
     yield Case(
+        "lookahead with strong weight decay and a period",
+        lambda: recipe(3, Sparse(0.25), Float32AdamW(0.1, epsilon=0.1, weight_decay=0.5)),
+        task=Quadratic(1, dim=80),
+        steps=32,
+    )
+    yield Case(
         "lookahead with momentum, ending mid-period",
         lambda: recipe(3, Sparse(1, 3), Sgd(0.05, 0.5)),
         steps=32,

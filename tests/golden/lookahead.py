@@ -87,6 +87,7 @@ class LookaheadRun(Run):
             0,
             UpdateScale(isinstance(recipe.inner, AdamW)),
         )
+        self.decayed_fraction = F32(0)
         self.previous_change = 0
         self.committed = 0
         self.innovation = 0.1
@@ -94,6 +95,9 @@ class LookaheadRun(Run):
     def step(self, step):
         self.local(step, "none")
         self.lr_sum += self.recipe.inner.lr(step)
+        if isinstance(inner := self.recipe.inner, AdamW):
+            remaining = 1 - float(self.decayed_fraction)
+            self.decayed_fraction += F32(inner.lr(step) * inner.weight_decay * remaining)
         if self.recipe.schedule.due(step) == "parameters":
             self.receive(step)
             self.send(step)
@@ -111,12 +115,14 @@ class LookaheadRun(Run):
         r = np.clip(correlation, t / 2, 0.5)
         w = period**-0.5 * (t + (1 - t) * diversity) ** -0.25
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
-        change = self.x - self.x0
+        d = self.decayed_fraction * self.x0
+        change = self.x - self.x0 + d
+        codec.residual = codec.residual - d
         u = s * change
         q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)
         codec.residual -= c * u
         share = F32((1 - r) * float(F32(1 / self.n)))
-        ahead = F32(r) * (u + self.x0) + share * codec.residual + F32((1 - r) * w) * q
+        ahead = F32(r) * (u - d + self.x0) + share * codec.residual + F32((1 - r) * w) * q
         self.x = self.x0 = self.anchor + bfloat16(ahead - F32(r) * self.anchor)
 
         change = change.astype(float)
@@ -126,6 +132,7 @@ class LookaheadRun(Run):
         self.previous_change = change
         self.pending = q, change / self.lr_sum, keys.shared
         self.lr_sum = 0
+        self.decayed_fraction = F32(0)
         self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
 
     def receive(self, step):

@@ -19,13 +19,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from tacit import selftest
-from tacit._ffi._callbacks import Pass, Rows, SparseTerm
+from tacit._ffi._callbacks import Pass, Rows, SparseTerm, WeightDecay
 from tacit._ffi._native import MethodFlag
 from tacit.torch import Options
 from tacit.torch._device import _staging
 from tacit.torch._device._kernels import HostKernels, kernels_for
 from tacit.torch._device._terms import Format, Term
-from tacit.torch._device._update import Matrix, Piece, Update
+from tacit.torch._device._update import Matrix, Piece, Update, WeightDecays
 from tacit.torch._replica._ranks import Ranks
 from tacit.torch._replica._replica import Replica
 from tacit.torch._sites._model import SiteModel, _PassStorage
@@ -107,6 +107,7 @@ def run_pass(kernels):
         0.5,
         [Matrix(0, range(50, 10_050), 0.25, *moments)],
         span[::400],
+        WeightDecays((0, 30, 400, 400, 5000), (0.1, 0, 0.3, 0.02, 0)),
     )
     send = kernels.sender(update, results)
     drift = vectors[3].bfloat16()
@@ -266,6 +267,8 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             for k in (0, len(parameters) - 4)
         )
     )
+    firsts = list(itertools.accumulate(map(torch.numel, parameters[:-1]), initial=0))
+    decays = (WeightDecay * len(firsts))(*zip(firsts, (1e-4 * (p.dim() > 1) for p in parameters)))
     for _ in range(2):  # the first round fills caches
         request = Pass(
             own=terms,
@@ -277,6 +280,8 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             samples=samples.data_ptr(),
             matrices=matrices,
             matrix_count=2,
+            weight_decays=decays,
+            weight_decay_count=len(decays),
         )
         with CountingDevice() as device, mock.patch.object(_triton, "_launch") as launch:
             model.serve(functools.partial(_PassStorage(model).run_pass, ctypes.pointer(request)))

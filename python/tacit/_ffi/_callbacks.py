@@ -62,6 +62,10 @@ class Rows(ctypes.Structure):
     ]
 
 
+class WeightDecay(ctypes.Structure):
+    _fields_ = [("first", _size), ("fraction", ctypes.c_float)]
+
+
 class PassKind(enum.IntEnum):
     SEND = 0
     APPLY = 1
@@ -81,6 +85,8 @@ class Pass(ctypes.Structure):
         ("model_step", ctypes.c_longlong),
         ("matrices", ctypes.POINTER(Rows)),
         ("matrix_count", _size),
+        ("weight_decays", ctypes.POINTER(WeightDecay)),
+        ("weight_decay_count", _size),
         ("factor", ctypes.c_float),
         ("decay", ctypes.c_float),
         ("lead", ctypes.c_float),

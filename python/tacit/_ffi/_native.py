@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 12
+ABI = 13
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -78,6 +78,7 @@ class MethodFlag(enum.IntFlag):
     GRADIENTS = 2
     LOSS = 4
     OPTIMIZER_STATE = 8
+    RUN_LENGTH = 16
 
 
 class Batch(ctypes.Structure):
@@ -186,6 +187,7 @@ def _load() -> ctypes.CDLL:
         "close": (),
         "set_step_time": (real,),
         "set_lr": (real,),
+        "set_weight_decay": (pointer, size),
         "describe_batch": (pointer,),
         "get_record": (pointer,),
         "member_name": (integer,),

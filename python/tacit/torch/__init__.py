@@ -9,8 +9,8 @@ site.end()
 
 import torch
 
-if torch.__version__ < "2.3":  # compares as a version
-    raise ImportError(f"tacit.torch requires PyTorch 2.3 or newer, found {torch.__version__}")
+if torch.__version__ < "2.6":  # compares as a version
+    raise ImportError(f"tacit.torch requires PyTorch 2.6 or newer, found {torch.__version__}")
 
 from ._sites._options import Options
 from ._sites._site import Site

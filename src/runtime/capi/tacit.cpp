@@ -377,10 +377,12 @@ int tacit_method_flags(const tacit_session* session) {
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
     const tacit::Method method =
         tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
+    const tacit::Horizon known{.steps_per_epoch = session->settings.steps_per_epoch};
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
            (method.reads_gradients() ? TACIT_METHOD_GRADIENTS : 0) |
            (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
-           (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0);
+           (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0) |
+           (method.schedule->depends_on_run_length(known) ? TACIT_METHOD_RUN_LENGTH : 0);
   });
 }
 
@@ -460,6 +462,11 @@ int tacit_set_step_time(tacit_session* session, double seconds) {
 
 int tacit_set_lr(tacit_session* session, double lr) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_lr(lr); });
+}
+
+int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count) {
+  const auto set = [&](ExternalLoop& loop) { loop.set_weight_decays({decays, count}); };
+  return with_loop(session, set, TACIT_ERROR_INVALID_ARGUMENT);
 }
 
 int tacit_describe_batch(tacit_session* session, const tacit_batch* batch) {

@@ -33,11 +33,14 @@ HWY_INLINE hn::Vec<D> load_start(D d, const tacit_piece& tile, std::size_t i) {
   return hn::Add(hn::LoadU(d, tile.shared + i), hn::BitCast(d, bits));
 }
 
-// Replaces the model with its change, adds a multiple of that to the residual, and returns its squared norm.
-double TakeChange(tacit_piece tile, float weight, float decay) {
+// Replaces the model with its change, apart from weight decay, and returns the squared norm of that. The
+// residual receives a multiple of the change, and the weight decay as it is.
+double TakeChange(tacit_piece tile, float weight, float decay, float weight_decay) {
   const auto take = [&](auto d, std::size_t i) HWY_ATTR {
-    const auto change = hn::Sub(hn::LoadU(d, tile.model + i), load_start(d, tile, i));
-    const auto residual = scaled(d, decay, hn::LoadU(d, tile.residual + i));
+    const auto start = load_start(d, tile, i);
+    const auto decayed = scaled(d, weight_decay, start);
+    const auto change = hn::Add(hn::Sub(hn::LoadU(d, tile.model + i), start), decayed);
+    const auto residual = hn::Sub(scaled(d, decay, hn::LoadU(d, tile.residual + i)), decayed);
     hn::StoreU(hn::Add(residual, scaled(d, weight, change)), d, tile.residual + i);
     hn::StoreU(change, d, tile.model + i);
     return change;
@@ -59,12 +62,14 @@ double TakeChange(tacit_piece tile, float weight, float decay) {
 }
 
 // Removes the lead from the residual, and sets the model to a mix of its updated value and the residual.
-void RestoreModel(tacit_piece tile, float factor, float lead, float share, float keep) {
+void RestoreModel(tacit_piece tile, const tacit_pass& pass, float weight_decay) {
+  const float factor = pass.factor, lead = pass.lead, share = pass.share, keep = pass.keep;
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     hwy::Prefetch(tile.residual + tile.size + i);
     const auto update = scaled(d, factor, hn::LoadU(d, tile.model + i));
     const auto residual = hn::Sub(hn::LoadU(d, tile.residual + i), scaled(d, lead, update));
-    const auto kept = scaled(d, keep, hn::Add(update, load_start(d, tile, i)));
+    const auto start = load_start(d, tile, i);
+    const auto kept = scaled(d, keep, hn::Add(hn::Sub(update, scaled(d, weight_decay, start)), start));
     hn::StoreU(hn::Add(kept, scaled(d, share, residual)), d, tile.model + i);
     hn::StoreU(residual, d, tile.residual + i);
   });
@@ -100,6 +105,26 @@ namespace {
 // All steps run on one tile before the next, so that only the first one waits for memory.
 constexpr std::size_t tile_size = 8192;
 
+tacit_piece slice(const tacit_piece& piece, std::size_t offset, std::size_t size) {
+  return {piece.first + offset, size, piece.model + offset, piece.shared + offset, piece.residual + offset,
+          piece.drift + offset};
+}
+
+// Calls body(part, fraction) for each part of a tile that has one weight decay.
+template <class Body>
+void for_each_weight_decay(const tacit_pass& pass, const tacit_piece& tile, const Body& body) {
+  const std::span decays(pass.weight_decays, pass.weight_decay_count);
+  if (decays.empty()) return body(tile, 0.0F);
+  auto next = std::ranges::upper_bound(decays, tile.first, {}, &tacit_weight_decay::first);
+  std::size_t done = 0;
+  for (; next != decays.end() && next->first < tile.first + tile.size; ++next) {
+    const std::size_t end = next->first - tile.first;
+    body(slice(tile, done, end - done), std::prev(next)->fraction);
+    done = end;
+  }
+  body(slice(tile, done, tile.size - done), std::prev(next)->fraction);
+}
+
 void add_terms(std::span<const tacit_sparse_term> terms, std::size_t first, Buffer sum) {
   for (const tacit_sparse_term& term : terms) add_blocks(term, first, sum);
 }
@@ -134,11 +159,16 @@ void take_samples(const tacit_pass& pass, const tacit_piece& tile) {
 double send_tile(const tacit_pass& pass, const tacit_piece& tile) {
   const std::span own(pass.own, pass.own_count);
   const float multiple = pass.factor * (1 + pass.lead);
-  const double squared_norm = HWY_DYNAMIC_DISPATCH(TakeChange)(tile, multiple, pass.decay);
+  double squared_norm = 0;
+  for_each_weight_decay(pass, tile, [&](const tacit_piece& part, float fraction) {
+    squared_norm += HWY_DYNAMIC_DISPATCH(TakeChange)(part, multiple, pass.decay, fraction);
+  });
   take_samples(pass, tile);
   weight_rows({pass.matrices, pass.matrix_count}, tile, multiple);
   for (const tacit_sparse_term& term : own) encode_blocks(term, tile.first, {tile.residual, tile.size});
-  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass.factor, pass.lead, pass.share, pass.keep);
+  for_each_weight_decay(pass, tile, [&](const tacit_piece& part, float fraction) {
+    HWY_DYNAMIC_DISPATCH(RestoreModel)(part, pass, fraction);
+  });
   add_terms(own, tile.first, {tile.model, tile.size});
   add_terms({pass.mean, pass.mean_count}, tile.first, {tile.shared, tile.size});
   HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);
@@ -151,11 +181,8 @@ double send_piece(const tacit_pass& pass, const tacit_piece& piece) {
   const std::size_t block = pass.own_count == 0 ? 1 : SparseFormat{pass.own->group_size}.block_size();
   const std::size_t stride = std::max(block, tile_size / block * block);
   double squared_norm = 0;
-  for (std::size_t done = 0; done < piece.size; done += stride) {
-    squared_norm +=
-        send_tile(pass, {piece.first + done, std::min(stride, piece.size - done), piece.model + done,
-                         piece.shared + done, piece.residual + done, piece.drift + done});
-  }
+  for (std::size_t done = 0; done < piece.size; done += stride)
+    squared_norm += send_tile(pass, slice(piece, done, std::min(stride, piece.size - done)));
   return squared_norm;
 }
 

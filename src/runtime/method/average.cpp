@@ -26,6 +26,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   const auto [first, second] = votes.pack();
   const bool measures = node_.method.schedule->wants_consensus_distance && weight_ > 0;
   const PeriodStats stats = std::exchange(node_.stats, {});
+  node_.weight_decay.clear();
   sums_ = {first,
            second,
            stats.loss_sum,
@@ -139,6 +140,7 @@ void AverageScalars::serialize(Archive& archive) {
   archive.scalar("loss_sum", node_.stats.loss_sum);
   archive.scalar("loss_count", node_.stats.loss_count);
   if (node_.method.rescales) archive.scalar("lr_sum", node_.stats.lr_sum);
+  node_.weight_decay.serialize(archive);
   if (node_.method.schedule->adapts_to_link) {
     archive.scalar("bytes", cost.bytes);
     archive.scalar("received_s", cost.received_s);

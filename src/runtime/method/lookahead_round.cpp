@@ -136,7 +136,10 @@ void LookaheadRound::commit_sparse_update(double bits) {
 
 UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   using Terms = SparseAllReduce::Terms;
-  if (scalars_.next_weight() == 0) weights = {.factor = 0};
+  if (scalars_.next_weight() == 0) {
+    weights = {.factor = 0};
+    node_.weight_decay.clear();
+  }
   tacit_pass pass =
       make_pass(TACIT_PASS_SEND, weights.lookahead ? all_reduce_.next_terms(*weights.lookahead) : Terms(),
                 has_mean_ ? all_reduce_.mean_terms() : Terms());
@@ -148,6 +151,9 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   const std::span matrices = rows_.matrices(all_reduce_.own_share());
   pass.matrices = matrices.data();
   pass.matrix_count = matrices.size();
+  const std::span weight_decays = node_.weight_decay.ranges();
+  pass.weight_decays = weight_decays.data();
+  pass.weight_decay_count = weight_decays.size();
   samples_.request(pass);
   const double squared_norm =
       node_.config.is_external ? run_in_storage(pass).squared_norm : run_on_parameters(pass);

@@ -14,7 +14,8 @@ Node::Node(const NodeSettings& settings, Engine& engine)
                                              : std::nullopt),
       delayed_(context_, gossip_, delayed_average(), scalars_),
       drift_round_(context_),
-      probe_(context_) {}
+      probe_(context_),
+      step_decays_(settings.layout.tensors.size()) {}
 
 Buffer Node::model() {  // NOLINT(readability-make-member-function-const): writes to a buffer
   const NodeBuffers& buffers = context_.buffers;
@@ -174,7 +175,9 @@ bool Node::begin_update() {
 
 void Node::step_optimizer() {
   const long step = context_.batch.step - context_.inner_start_step;
-  method().inner->step(context_.layout, {parameters(), gradient(), context_.buffers.inner, step, lr()});
+  method().inner->step(context_.layout,
+                       {parameters(), gradient(), context_.buffers.inner, step, lr(), step_decays_});
+  count_weight_decay(step_decays_);
 }
 
 void Node::end_update() {

@@ -74,6 +74,8 @@ class Node {
   bool begin_update();
   // Runs the method's inner optimizer, without clipping. A training script runs its own optimizer instead.
   void step_optimizer();
+  // Reports that a script's optimizer has multiplied each tensor by 1 - lr() * decay in this step.
+  void count_weight_decay(std::span<const double> decays) { context_.weight_decay.add_step(lr(), decays); }
   // Sets the weight of the following steps in averages.
   void set_batch_size(double samples) { context_.batch_size = samples; }
   // Makes the next step end with a blocking average, if the method averages whole models.
@@ -182,8 +184,9 @@ class Node {
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;
-  DetachedBuffer resync_model_;  // the copy of the parameters that is being averaged
-  long averages_before_ = 0;     // when this step began
+  std::vector<double> step_decays_;  // see InnerStep::weight_decays
+  DetachedBuffer resync_model_;      // the copy of the parameters that is being averaged
+  long averages_before_ = 0;         // when this step began
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

@@ -17,6 +17,7 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       buffers(allocate_buffers(method, config, layout, engine)),
       parameters(layout, storage, buffers),
       schedule(method, horizon),
+      weight_decay(layout, method.rescales),
       model_step(settings.model_step) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {

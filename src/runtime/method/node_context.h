@@ -6,6 +6,7 @@
 #include "method/parameters.h"
 #include "method/round.h"
 #include "method/round_schedule.h"
+#include "method/weight_decay.h"
 
 namespace tacit {
 
@@ -55,6 +56,7 @@ struct NodeContext {
   NodeBuffers buffers;
   Parameters parameters;
   RoundSchedule schedule;
+  WeightDecay weight_decay;  // since the last average, like `stats`
 
   Batch batch;                   // of the current step
   StepRounds rounds;             // of the current step

@@ -122,6 +122,7 @@ void Node::serialize_local(Archive& archive) {
   if (!method().has_replayable_rounds()) return;  // otherwise unsent steps outlast a membership change
   archive.scalar("samples", context_.stats.samples);
   archive.scalar("lr_sum", context_.stats.lr_sum);
+  context_.weight_decay.serialize(archive);
 }
 
 std::uint32_t Node::shared_checksum() {
@@ -177,6 +178,7 @@ void Node::finish_resync(long rounds, bool has_missed_steps) {
   if (context_.global_rounds != rounds || has_missed_steps) {
     context_.clear_residuals();
     context_.stats = {};
+    context_.weight_decay.clear();
   }
   context_.global_rounds = rounds + 1;
 }

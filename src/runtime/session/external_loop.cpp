@@ -61,11 +61,22 @@ void ExternalLoop::set_lr(double lr) {
   run_.progress.set_lr(lr);
 }
 
+void ExternalLoop::set_weight_decays(std::span<const double> decays) {
+  const std::size_t tensors = run_.settings.layout.tensors.size();
+  if (decays.size() != tensors)
+    fail("weight decay: expected one value for each of the {} parameters, got {}", tensors, decays.size());
+  for (const double decay : decays) {
+    if (!std::isfinite(decay)) fail("weight decay must be finite, got {}", decay);
+  }
+  weight_decays_.assign(decays.begin(), decays.end());
+}
+
 void ExternalLoop::end_step_async() {
   if (stage() != Stage::updating)
     fail<ErrorKind::call_order>("no step has begun, or its round has been started already");
   stage_ = Stage::round_started;
   run_.attempt([this] {
+    run_.node()->count_weight_decay(weight_decays_);
     synchronizer().submit_update();
     synchronizer().start_round();
   });

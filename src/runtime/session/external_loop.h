@@ -41,6 +41,8 @@ class ExternalLoop {
   void set_step_time(double seconds) { step_s_ = seconds; }
   // Replaces the learning rate of the step that awaits its update.
   void set_lr(double lr);
+  // See tacit_set_weight_decay.
+  void set_weight_decays(std::span<const double> decays);
 
   // The following functions are for sites, between steps; see tacit.h.
   void describe_batch(const tacit_batch& batch);
@@ -81,8 +83,9 @@ class ExternalLoop {
   BatchFingerprint fingerprint_{run_.progress, run_.log.warnings()};
   ReadyGradients ready_gradients_{run_.settings.layout};
   Stage stage_ = Stage::between_steps;
-  double step_s_ = 0;                 // see `set_step_time`
-  std::optional<StepReport> report_;  // of a site, once it has described its batch
+  double step_s_ = 0;                  // see `set_step_time`
+  std::vector<double> weight_decays_;  // by tensor, or empty
+  std::optional<StepReport> report_;   // of a site, once it has described its batch
   tacit_record record_{};
 };
 

@@ -121,6 +121,9 @@ class Adam : public ScheduledOptimizer {
         g, m, v, {bias_correction(beta1_, context.step), bias_correction(beta2_, context.step), epsilon_});
   }
   [[nodiscard]] double weight_decay() const { return weight_decay_; }
+  [[nodiscard]] double weight_decay(const TensorInfo& tensor) const {
+    return tensor.decay ? weight_decay_ : 0;
+  }
 
  private:
   // A beta closer to 1 would round to 1 in float32, and the bias correction would divide by zero.
@@ -151,6 +154,8 @@ class AdamW final : public Adam {
       const auto step_size = static_cast<float>(-context.lr);
       combine_with_decay(x, decay, std::array{decay_term, Term{step_size, direction}, Term{1, x}});
     });
+    for (std::size_t p = 0; p < layout.tensors.size(); ++p)
+      context.report_decay(p, weight_decay(layout.tensors[p]));
   }
 };
 
@@ -171,15 +176,17 @@ class Muon final : public Adam {
       const auto slice = [&](const Buffer& buffer) { return buffer.slice(tensor.offset, tensor.size()); };
       const Buffer x = slice(context.x), g = slice(context.gradient);
       const std::array state{slice(context.state[0]), slice(context.state[1])};
-      double lr = context.lr, shape_scale = 1;
+      double lr_ratio = 1, shape_scale = 1;
       if (is_matrix(tensor) && p != last) {
         orthogonalized_momentum(tensor, g, state[0]);
         shape_scale =
             std::sqrt(std::max(1.0, static_cast<double>(tensor.rows) / static_cast<double>(tensor.cols)));
       } else {
         compute_direction({x, g, state, context.step, context.lr});
-        lr *= peak_lr() > 0 ? adamw_lr_ / peak_lr() : 0;
+        lr_ratio = peak_lr() > 0 ? adamw_lr_ / peak_lr() : 0;
       }
+      const double lr = context.lr * lr_ratio;
+      context.report_decay(p, lr_ratio * weight_decay(tensor));
       const Term decay_term{static_cast<float>(tensor.decay ? -lr * weight_decay() : 0), x};
       ops::combine(x, std::array{decay_term, Term{static_cast<float>(-lr * shape_scale), g}, Term{1, x}});
     }
@@ -219,14 +226,16 @@ class Lamb final : public Adam {
 
   void step(const Layout& layout, const InnerStep& context) const override {
     compute_direction(context);
-    for (const TensorInfo& tensor : layout.tensors) {
+    for (std::size_t p = 0; p < layout.tensors.size(); ++p) {
+      const TensorInfo& tensor = layout.tensors[p];
       const Buffer x = context.x.slice(tensor.offset, tensor.size());
       const Buffer r = context.gradient.slice(tensor.offset, tensor.size());
-      if (tensor.decay && weight_decay() != 0) {
+      if (weight_decay(tensor) != 0) {
         ops::combine(r, std::array{Term{static_cast<float>(weight_decay()), x}, Term{1, r}});
       }
       const double weight_norm = std::sqrt(ops::dot(x, x)), update_norm = std::sqrt(ops::dot(r, r));
       const double trust_ratio = weight_norm > 0 && update_norm > 0 ? weight_norm / update_norm : 1;
+      context.report_decay(p, trust_ratio * weight_decay(tensor));
       ops::combine(x, std::array{Term{static_cast<float>(-context.lr * trust_ratio), r}, Term{1, x}});
     }
   }

@@ -11,6 +11,7 @@ import ctypes
 import functools
 import os
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from torch.nn.functional import pad
@@ -20,7 +21,7 @@ from ..._ffi import _callbacks
 from ..._ffi._native import library
 from .._replica._flat import PIECE, overlap, part
 from ._terms import GROUPS, SCALE_BYTES, Format, Term, ceil_div
-from ._update import Piece, Update
+from ._update import Piece, Update, WeightDecays
 
 
 class TensorKernels:
@@ -39,16 +40,17 @@ class TensorKernels:
         """
         weighted = [(matrix, matrix.weights()) for matrix in update.matrices]
         multiple = update.factor * (1 + update.lead)
+        decays = self.prepare_decays(update.weight_decays, results.device)
 
         def send(piece: Piece) -> None:
-            results[0].add_(self.take_change(piece, multiple, update.decay))
+            results[0].add_(self.take_change(piece, multiple, update.decay, decays))
             _take_samples(piece, update.sampled, results[1:])
             for matrix, weights in weighted:
                 matrix.weight_rows(weights, piece, multiple)
             own = update.own_at(piece.span)
             for term in own:
                 self.encode(term.covering(piece.span), piece.residual)
-            self.restore_model(piece, update)
+            self.restore_model(piece, update, decays)
             self.add_all(own, piece.span, piece.model)
             self.add_all(update.mean, piece.span, piece.shared)
             self.pull_model(piece, update.keep)
@@ -61,19 +63,30 @@ class TensorKernels:
                 self.add(term, span, total)
         return total
 
-    def take_change(self, piece: Piece, multiple: float, decay: float) -> torch.Tensor:
-        """Replace the model with its change, and add a multiple of that to the residual.
+    def prepare_decays(self, decays: WeightDecays, device: torch.device) -> Any:
+        """Return the weight decays in the form that the next two methods take."""
+        return decays
 
-        Return the change's squared norm.
+    def take_change(self, piece: Piece, multiple: float, decay: float, decays: Any) -> torch.Tensor:
+        """Replace the model with its change, apart from weight decay, and return its squared norm.
+
+        The residual receives a multiple of the change, and the weight decay as it is.
         """
         change = piece.model.sub_(piece.start())
-        piece.residual.mul_(decay).add_(change, alpha=multiple)
+        piece.residual.mul_(decay)
+        for one, fraction in decays.decayed_parts(piece):
+            decayed = one.start().mul_(fraction)
+            one.model.add_(decayed)
+            one.residual.sub_(decayed)
+        piece.residual.add_(change, alpha=multiple)
         return change.dot(change)
 
-    def restore_model(self, piece: Piece, update: Update) -> None:
+    def restore_model(self, piece: Piece, update: Update, decays: Any) -> None:
         """Remove the lead from the residual, and mix the rest with the updated model."""
         scaled = piece.model.mul_(update.factor)
         piece.residual.sub_(scaled, alpha=update.lead)
+        for one, fraction in decays.decayed_parts(piece):
+            one.model.sub_(one.start().mul_(fraction))
         scaled.add_(piece.start()).mul_(update.keep).add_(piece.residual, alpha=update.share)
 
     def pull_model(self, piece: Piece, keep: float) -> None:
@@ -145,6 +158,8 @@ class HostKernels(TensorKernels):
             mean_count=len(update.mean),
             matrices=matrices,
             matrix_count=len(matrices),
+            weight_decays=update.weight_decays.native(),
+            weight_decay_count=len(update.weight_decays.firsts),
             factor=update.factor,
             decay=update.decay,
             lead=update.lead,
@@ -226,6 +241,7 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
             keep=0.5,
             matrices=[],
             sampled=range(0),
+            weight_decays=WeightDecays((0, 300, 301), (0.125, 0.0, 0.03125)),
         )
         kernels.sender(update, vectors.new_zeros(1))(piece)
         earlier = own

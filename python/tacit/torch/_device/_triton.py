@@ -7,33 +7,58 @@ a row is coalesced.
 # mypy: allow-untyped-defs, allow-untyped-decorators, allow-untyped-calls
 
 import inspect
+from typing import NamedTuple
 
 import torch
 import triton
 import triton.language as tl
 
-from . import _terms
+from . import _staging, _terms
 from ._kernels import TensorKernels
 from ._terms import Term, ceil_div
-from ._update import Piece, Update
+from ._update import Piece, Update, WeightDecays
 
 _GROUPS, _SCALE_BYTES = tl.constexpr(_terms.GROUPS), tl.constexpr(_terms.SCALE_BYTES)
 _LANES = tl.constexpr(triton.next_power_of_2(_terms.GROUPS))
 _BLOCKS, _ELEMENTS = tl.constexpr(4), tl.constexpr(2048)  # per program
 
 
+class _DecayTable(NamedTuple):
+    """Weight decays on a device. The length is a power of two, for a binary search."""
+
+    firsts: torch.Tensor
+    fractions: torch.Tensor
+
+    def arguments(self, piece: Piece) -> tuple[torch.Tensor, torch.Tensor, int]:
+        return self.firsts - piece.span.start, self.fractions, len(self.firsts).bit_length() - 1
+
+
 class TritonKernels(TensorKernels):
     name = "Triton"
     piece = 1 << 24
 
-    def take_change(self, piece: Piece, multiple: float, decay: float) -> torch.Tensor:
+    def prepare_decays(self, decays: WeightDecays, device: torch.device) -> _DecayTable:
+        def upload(values: tuple[float, ...], dtype: torch.dtype) -> torch.Tensor:
+            padding = (triton.next_power_of_2(len(values)) - len(values)) * values[-1:]
+            source = torch.tensor(values + padding, dtype=dtype, device="cpu")
+            target = torch.empty_like(source, device=device)
+            _staging.copy(target, source)
+            return target
+
+        firsts = upload(decays.firsts, torch.int64)
+        return _DecayTable(firsts, upload(decays.fractions, torch.float32))
+
+    def take_change(
+        self, piece: Piece, multiple: float, decay: float, decays: _DecayTable
+    ) -> torch.Tensor:
         squares = piece.model.new_empty(ceil_div(len(piece.span), _ELEMENTS.value))
-        _launch_on_piece(take_change, piece, squares, float(multiple), float(decay))
+        weights = float(multiple), float(decay)
+        _launch_on_piece(take_change, piece, squares, *weights, *decays.arguments(piece))
         return squares.sum()
 
-    def restore_model(self, piece: Piece, update: Update) -> None:
+    def restore_model(self, piece: Piece, update: Update, decays: _DecayTable) -> None:
         weights = update.factor, update.lead, update.share, update.keep
-        _launch_on_piece(restore_model, piece, *map(float, weights))
+        _launch_on_piece(restore_model, piece, *map(float, weights), *decays.arguments(piece))
 
     def pull_model(self, piece: Piece, keep: float) -> None:
         _launch_on_piece(pull_model, piece, float(keep))
@@ -82,22 +107,29 @@ def _kernel(function):
 
 
 @_kernel
-def take_change(model, shared, residual, drift, size, squares, multiple, decay):
+def take_change(
+    model, shared, residual, drift, size, squares, multiple, decay, firsts, fractions, depth
+):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    change = tl.load(model + i, i < size, 0.0) - _load_start(shared + i, drift + i, i < size)
+    start = _load_start(shared + i, drift + i, i < size)
+    decayed = _weight_decay(firsts, fractions, depth, i) * start
+    change = tl.load(model + i, i < size, 0.0) - start + decayed
     held = tl.load(residual + i, i < size, 0.0)
-    tl.store(residual + i, decay * held + multiple * change, i < size)
+    tl.store(residual + i, decay * held - decayed + multiple * change, i < size)
     tl.store(model + i, change, i < size)
     tl.store(squares + tl.program_id(0), tl.sum(change * change))
 
 
 @_kernel
-def restore_model(model, shared, residual, drift, size, factor, lead, share, keep):
+def restore_model(
+    model, shared, residual, drift, size, factor, lead, share, keep, firsts, fractions, depth
+):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
     update = factor * tl.load(model + i, i < size, 0.0)
     held = tl.load(residual + i, i < size, 0.0) - lead * update
     start = _load_start(shared + i, drift + i, i < size)
-    tl.store(model + i, keep * (update + start) + share * held, i < size)
+    decayed = _weight_decay(firsts, fractions, depth, i) * start
+    tl.store(model + i, keep * (update - decayed + start) + share * held, i < size)
     tl.store(residual + i, held, i < size)
 
 
@@ -174,6 +206,16 @@ def add(data, size, group_size, levels, code_bits, total, offset, total_size, we
 def _load_start(shared, drift, mask):
     bits = tl.load(drift, mask, 0).to(tl.int32) << 16
     return tl.load(shared, mask, 0.0) + bits.to(tl.float32, bitcast=True)
+
+
+@triton.jit
+def _weight_decay(firsts, fractions, depth, i):
+    """Return the fraction of the last entry that does not start after each element."""
+    entry = tl.zeros_like(i)
+    for level in range(depth):
+        later = entry + (1 << (depth - 1 - level))
+        entry = tl.where(tl.load(firsts + later) <= i, later, entry)
+    return tl.load(fractions + entry)
 
 
 @triton.jit

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import bisect
+import ctypes
 import dataclasses
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
 
-from ..._ffi._callbacks import Buffer, Pass, Rows
+from ..._ffi._callbacks import Buffer, Pass, Rows, WeightDecay
 from .._replica._flat import overlap, part
 from . import _staging
 from ._terms import Term
@@ -76,6 +78,31 @@ class Matrix:
 
 
 @dataclasses.dataclass(frozen=True)
+class WeightDecays:
+    """The entries of `tacit_pass.weight_decays`. There is at least one."""
+
+    firsts: tuple[int, ...] = (0,)
+    fractions: tuple[float, ...] = (0.0,)
+
+    @staticmethod
+    def copy_of(entries: list[WeightDecay]) -> WeightDecays:
+        return WeightDecays(*zip(*((entry.first, entry.fraction) for entry in entries)))
+
+    def native(self) -> ctypes.Array[WeightDecay]:
+        return (WeightDecay * len(self.firsts))(*zip(self.firsts, self.fractions))
+
+    def decayed_parts(self, piece: Piece) -> Iterator[tuple[Piece, float]]:
+        """Yield the parts of a piece that weight decay has shrunk, and by which fraction."""
+        span = piece.span
+        ends = (*self.firsts[1:], span.stop)
+        low = bisect.bisect_right(self.firsts, span.start) - 1
+        for index in range(low, bisect.bisect_left(self.firsts, span.stop)):
+            if fraction := self.fractions[index]:
+                common = overlap(span, range(self.firsts[index], ends[index]))
+                yield Piece(common, *(part(vector, span, common) for vector in piece[1:])), fraction
+
+
+@dataclasses.dataclass(frozen=True)
 class Update:
     """The inputs of a `tacit_pass`."""
 
@@ -88,6 +115,7 @@ class Update:
     keep: float
     matrices: list[Matrix]
     sampled: range  # of the model
+    weight_decays: WeightDecays = WeightDecays()
 
     def own_at(self, span: range) -> list[Term]:
         """Return the term of `own` that contains a piece, if there is a message."""
@@ -110,6 +138,7 @@ class Update:
             source.keep,
             list(map(Matrix.view_of, source.matrices[: source.matrix_count])),
             range(0, source.sample_count * source.sample_stride, source.sample_stride or 1),
+            WeightDecays.copy_of(source.weight_decays[: source.weight_decay_count]),
         )
 
 

@@ -73,11 +73,12 @@ class Driver:
         def end() -> StepFlag | None:
             if not self.precedes_optimizer:
                 self._job.begin_step(self._stopwatch.stop(self._job.step_correction_s()))
-            flags = self._job.run(self._end_session_step)
+            flags = self._job.run(lambda: self._end_session_step(weight_decays))
             self._job.end_step()
             return flags
 
         self.model.check_replicas()
+        weight_decays = self.model.weight_decays()
         self._reset_optimizers(self._lead(end, Role.OPTIMIZER_STATE))
 
     def close(self) -> None:
@@ -91,13 +92,14 @@ class Driver:
         self._is_updating = session.begin_step(self._replica.lr, self._loss, valid=is_valid)
         return session.step_flags if self._is_updating else None
 
-    def _end_session_step(self) -> StepFlag:
+    def _end_session_step(self, weight_decays: list[float]) -> StepFlag:
         if not self.precedes_optimizer:
             self._begin_session_step(is_valid=not math.isinf(self._loss))
         elif self._is_updating:  # the script may have set it since the backward pass
             self._job.session._set_lr(self._replica.lr)
         if self._is_updating:
             self._is_updating = False
+            self._job.session.set_weight_decay(weight_decays)
             self._job.session.end_step()
         return self._job.session.step_flags
 

@@ -23,6 +23,7 @@ from .._device._stopwatch import Stopwatch
 from .._device._update import Update
 from .._replica import _shards
 from .._replica._checksums import checksum
+from .._replica._decay import WeightDecay
 from .._replica._flat import FlatView, part, pieces
 from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Tensors
@@ -41,10 +42,14 @@ class Model(abc.ABC):
 
     step: int | None = None
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: Script, method: MethodFlag) -> None:
         self._replica = script.replica
         self._ranks = script.ranks
         self._final = Snapshot([], None)
+        self._bound_names = list(self._replica.parameters)  # in the session's order
+        self._decay: WeightDecay | None = None
+        if MethodFlag.LOOKAHEAD in method:
+            self._decay = WeightDecay(self._replica, warns=self._ranks.rank == 0)
         self.device = _shards.local(next(iter(self._replica.weights().values()))).device
         for tensor in self._replica.synchronized_tensors():  # only some may be offloaded
             _staging.reserve(_shards.local(tensor).device)
@@ -61,6 +66,12 @@ class Model(abc.ABC):
     ) -> tuple[Result, Progress]:
         """Like `serve`, but also return the job's progress after the call."""
         return self.serve(lambda: (function(), job.progress()), roles)
+
+    def weight_decays(self) -> list[float]:
+        """After a step, return the argument of `Session.set_weight_decay`."""
+        fractions = self._decay.after_step() if self._decay else {}
+        lr = self._replica.lr if fractions else 0
+        return [fractions.get(name, 0) / lr if lr else 0 for name in self._bound_names]
 
     def check_replicas(self) -> None:
         """After a step, raise ConfigError if the ranks do not train one model."""
@@ -95,7 +106,7 @@ class BoundModel(Model):
                 "with a backend, each process needs the whole model; to use a sharded model, set "
                 "none"
             )
-        super().__init__(script)
+        super().__init__(script, method)
         self._reads_moments = MethodFlag.LOOKAHEAD in method and self._replica.is_adaptive
         self._is_final = False
         has_state = MethodFlag.OPTIMIZER_STATE in method
@@ -161,10 +172,11 @@ class SiteModel(Model):
     step: int = 0
 
     def __init__(self, script: Script, method: MethodFlag) -> None:
-        super().__init__(script)
+        super().__init__(script, method)
         _check_layout(self._replica.module, self._ranks)
         looks_ahead = MethodFlag.LOOKAHEAD in method
         self._padding = Padding(self._replica.parameters if looks_ahead else {})
+        self._bound_names = list(self._padding.insert(self._replica.parameters))
         self._leader = Leader(self._ranks)
         self._views: dict[Role, FlatView] = {}  # of the tensors that this `serve` has accessed
         self._session: Session | None = None
@@ -179,7 +191,7 @@ class SiteModel(Model):
         self._weights = weights  # the last view
         location = script.options.state_location
         if looks_ahead:
-            names = list(self._padding.insert(self._replica.parameters))
+            names = self._bound_names
             self._state = ShardedState(
                 weights,
                 self._ranks,

@@ -13,6 +13,12 @@ struct InnerStep {
   std::span<const Buffer> state;  // `num_buffers()` buffers, initially zero
   long step;                      // counts from 0; restarts when `optimizer_state` resets the state
   double lr;
+  std::span<double> weight_decays = {};  // by tensor, and initially zero; may be empty
+
+  // Reports decoupled weight decay, which has multiplied a tensor by 1 - lr * coefficient.
+  void report_decay(std::size_t tensor, double coefficient) const {
+    if (!weight_decays.empty()) weight_decays[tensor] = coefficient;
+  }
 };
 
 class InnerOptimizer {

@@ -1,0 +1,217 @@
+"""Measures the decoupled weight decay of a script's optimizers, which `auto` must not scale.
+
+An optimizer's options do not say how it applies them. So a copy of it steps a small tensor twice,
+from the weights x and -x, with one large gradient. The gradient's effect cancels in the difference,
+and so does an L2 penalty, which the gradient outweighs. What remains is the decoupled decay.
+"""
+
+import collections
+import contextlib
+import importlib
+import inspect
+import math
+from collections.abc import Iterator
+from typing import Any, NamedTuple, TypeAlias
+from unittest import mock
+
+import torch
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map
+
+from ..._errors import warn
+from .._device import _streams
+from . import _shards
+from ._deepspeed import ZeroOptimizer
+from ._replica import Replica
+
+_Group: TypeAlias = dict[str, Any]
+_OPTIONS = "weight_decay", "wd"
+_PROBE_LR = 2**-7  # with the next, far above the resolution of float32
+_PROBE_DECAY = 0.25
+_RESOLUTION = 1e-6  # of a measured fraction
+_MAX_COPIED_SIZE = 4096
+
+
+class _Law(NamedTuple):
+    """A step removes `factor * weight_decay * lr**exponent` of the weights."""
+
+    factor: float = 0
+    exponent: int = 1
+
+    def fraction(self, group: _Group) -> float:
+        if not self.factor:
+            return 0
+        return self.factor * _strength(group) * float(group["lr"]) ** self.exponent
+
+
+class WeightDecay:
+    """Follows the decay of a replica's parameters. An optimizer's step may be collective."""
+
+    def __init__(self, replica: Replica, warns: bool) -> None:
+        self._replica = replica
+        self._warns = warns
+        self._steps = 0
+        self._laws: dict[tuple[int, int, bool], _Law] = {}  # by optimizer, group and kind of tensor
+
+    def after_step(self) -> dict[str, float]:
+        """Return the fraction of each parameter that the decay has just removed, if any."""
+        if not self._replica.is_adaptive:  # the updates are not scaled
+            return {}
+        self._steps += 1
+        if self._steps.bit_count() == 1:  # 1, 2, 4, ...: Prodigy and others adapt their factor
+            self._laws.clear()
+        weights = self._replica.weights()
+        names = {
+            id(tensor): name
+            for tensors in (self._replica.parameters, weights)
+            for name, tensor in tensors.items()
+        }
+        return {
+            names[id(parameter)]: self._after_rounding(fraction, weights[names[id(parameter)]])
+            for optimizer in self._replica.optimizers
+            for parameter, fraction in self._fractions(optimizer)
+            if id(parameter) in names
+        }
+
+    def _fractions(self, optimizer: Optimizer) -> Iterator[tuple[torch.Tensor, float]]:
+        is_zero = isinstance(optimizer, ZeroOptimizer)  # it hides the gradients
+        for index, group in enumerate(optimizer.param_groups):
+            if not _strength(group):
+                continue
+            fractions: dict[bool, float] = {}
+            for parameter in group["params"]:
+                is_matrix = parameter.dim() > 1
+                if is_matrix not in fractions:
+                    key = id(optimizer), index, is_matrix
+                    if key not in self._laws:
+                        self._laws[key] = self._measure(optimizer, group, parameter)
+                    fractions[is_matrix] = self._laws[key].fraction(group)
+                if is_zero or parameter.grad is not None:
+                    yield parameter, fractions[is_matrix]
+
+    def _measure(self, optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
+        if isinstance(optimizer, torch.optim.SparseAdam):  # it has no decay, and rejects the probe
+            return _Law()
+        if isinstance(optimizer, ZeroOptimizer):
+            optimizer = optimizer.wrapped
+            like = optimizer.param_groups[0]["params"][0]
+        try:
+            with _unobserved(_shards.local(like).device):
+                return _Probe(optimizer, group, like).law()
+        except Exception as error:  # from a third party's step
+            self._warn(f"how {type(optimizer).__name__} decays the weights ({error})", "AdamW")
+            return _Law()
+
+    def _after_rounding(self, fraction: float, weight: torch.Tensor) -> float:
+        """Return 0 if the decay may have been rounded away. Allowing for it would then add growth."""
+        if weight.element_size() < 4 and 0 < fraction < torch.finfo(weight.dtype).eps:
+            subject = f"how much of the weight decay survives rounding to {weight.dtype}"
+            self._warn(subject, "float32 weights with autocast")
+            return 0
+        return fraction
+
+    def _warn(self, subject: str, remedy: str) -> None:
+        if self._warns:
+            self._warns = False
+            warn(
+                f"cannot tell {subject}. On a slow link, the decay may act up to sqrt(sites) times "
+                f"as strongly as with DDP. If that matters, lower it, or use {remedy}"
+            )
+
+
+class _Probe:
+    """Steps copies of an optimizer, with one group's options, on tensors like one of its own."""
+
+    def __init__(self, optimizer: Optimizer, group: _Group, like: torch.Tensor) -> None:
+        self._optimizer = optimizer
+        self._options = {key: value for key, value in group.items() if key != "params"}
+        self._options |= {key: _PROBE_DECAY for key in _OPTIONS if key in group}
+        self._device = _shards.local(like).device
+        self._is_matrix = like.dim() > 1
+        # Some versions of Muon mark their matrices there.
+        state = optimizer.state.get(like, {})
+        self._flags = {key: value for key, value in state.items() if isinstance(value, bool)}
+
+    def law(self) -> _Law:
+        """Raise an exception unless the decay is one fraction of any weights."""
+        if self._options.get("lr") is None:
+            raise ValueError("it chooses its own learning rate")
+        lr = max(float(self._options["lr"]), _PROBE_LR)
+        fraction = self._fraction(lr, rows=8, scale=1)
+        other = self._fraction(lr, rows=32, scale=4)
+        if not math.isclose(fraction, other, rel_tol=0.01, abs_tol=_RESOLUTION):
+            raise ValueError("the decay depends on the size of the weights or the gradients")
+        if fraction < 10 * _RESOLUTION:
+            return _Law()
+        exponent = round(math.log2(fraction / self._fraction(lr / 2, rows=8, scale=1)))
+        return _Law(fraction / _strength(self._options) / lr**exponent, exponent)
+
+    def _fraction(self, lr: float, rows: int, scale: float) -> float:
+        shape = (rows, 16) if self._is_matrix else (rows * 16,)
+        generator = torch.Generator().manual_seed(0)
+        values = torch.randn(2, *shape, generator=generator, dtype=torch.float32, device="cpu")
+        weights, gradient = values.sign() + values.tanh()  # none is close to zero
+        weights = weights / scale
+        gradient = gradient * 1e4 * scale
+        ends = [self._step(start, gradient, lr) for start in (weights, -weights)]
+        decayed = weights - (ends[0] - ends[1]) / 2
+        fraction = float((decayed * weights).sum() / weights.square().sum())
+        error = (decayed - fraction * weights).norm()
+        if not error <= 0.05 * decayed.norm() + _RESOLUTION * ends[0].norm():
+            raise ValueError("the decay is not proportional to the weights")
+        return fraction
+
+    def _step(self, weights: torch.Tensor, gradient: torch.Tensor, lr: float) -> torch.Tensor:
+        parameter = torch.nn.Parameter(weights.to(self._device, copy=True))
+        parameter.grad = gradient.to(self._device, copy=True)
+        group = tree_map(_isolated, self._options) | {"params": [parameter]}
+        group["lr"] = group["lr"] * 0 + lr  # it may have to be a tensor
+        copy = _empty_copy(self._optimizer)
+        copy.param_groups = [group]
+        copy.state[parameter].update(self._flags)
+        copy.step()
+        return parameter.detach().cpu().double()
+
+
+def _strength(group: _Group) -> float:
+    """Return the option that scales a group's decay, or 1 if it has none of the usual names."""
+    return next((float(group[key] or 0) for key in _OPTIONS if key in group), 1.0)
+
+
+def _empty_copy(optimizer: Optimizer) -> Optimizer:
+    """Return a copy without state, hooks or any means to change the script's tensors."""
+    copy = object.__new__(type(optimizer))
+    for name, value in vars(optimizer).items():
+        if name.startswith("_optimizer_") and name.endswith("_hooks"):
+            vars(copy)[name] = collections.OrderedDict()
+        # A scheduler adds `step`, and GradScaler the last two.
+        elif name not in ("state", "param_groups", "step", "grad_scale", "found_inf"):
+            vars(copy)[name] = tree_map(_isolated, value)
+    copy.state = collections.defaultdict(dict)
+    return copy
+
+
+def _isolated(value: object) -> object:
+    """Return a value that a copy of an optimizer may change, or None."""
+    if isinstance(value, torch.Tensor):
+        is_option = value.numel() <= _MAX_COPIED_SIZE and not value.requires_grad
+        return value.clone() if is_option else None
+    leads_to_weights = isinstance(value, torch.nn.Module) or hasattr(value, "param_groups")
+    return None if leads_to_weights or inspect.ismethod(value) else value
+
+
+@contextlib.contextmanager
+def _unobserved(device: torch.device) -> Iterator[None]:
+    """Hide the steps in a block from global hooks, the compiler and the random generators."""
+    hooks = importlib.import_module("torch.optim.optimizer")
+    has_generator = device.type != "cpu" and hasattr(_streams.module_of(device), "get_rng_state")
+    generators = {"devices": [device], "device_type": device.type} if has_generator else {}
+    with (
+        mock.patch.object(hooks, "_global_optimizer_pre_hooks", {}),
+        mock.patch.object(hooks, "_global_optimizer_post_hooks", {}),
+        torch.compiler.set_stance("force_eager"),
+        torch.random.fork_rng(**generators or {"devices": [], "device_type": "cpu"}),
+        torch.inference_mode(False),
+        torch.autocast(device.type, enabled=False),
+    ):
+        yield

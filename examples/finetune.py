@@ -1,7 +1,7 @@
 """Fine-tunes all weights of a pretrained language model on a text. It is an ordinary DDP script.
 
     first$  tacit launch --nnodes 2 --share finetuned/checkpoint.pt finetune.py train.txt valid.txt
-    other$  tacit launch --join INVITATION finetune.py train.txt valid.txt
+    other$  TACIT_INVITATION=... tacit launch finetune.py train.txt valid.txt
 
 Rank 0 saves checkpoints, and the final model for `from_pretrained`. After an interruption, repeat
 the commands to resume. Requires transformers.

@@ -3,11 +3,14 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
 #include <condition_variable>
 #include <cstring>
 #include <deque>
 #include <map>
 #include <mutex>
+#include <random>
+#include <span>
 #include <thread>
 
 #include "capi/rank.h"
@@ -94,6 +97,31 @@ TEST(NetworkCallbacks, TrainOneModelTowardTheMeanOfTheTargets) {
     if (method == std::string_view("auto")) continue;  // its progress in 30 steps depends on the clock
     EXPECT_NEAR(models[0][0], 2, 0.6) << method;
   }
+}
+
+TEST(NetworkCallbacks, DeclaredWeightDecayIsNotScaled) {
+  const char* method =
+      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1, bits=4)'\ndelay = 1\n"
+      "delay_correction = 'lookahead'\nrescale = 'adaptive'";
+  constexpr int steps = 100;
+  constexpr double lr = 0.1, decay = 0.1;
+  MessageQueues queues;
+  on_three_ranks(queues, method, [&](std::size_t rank, CapiRank& run) {
+    run.model.fill(1);
+    ASSERT_EQ(tacit_set(run.session, "adaptive_optimizer", "1"), TACIT_OK);
+    ASSERT_EQ(tacit_start(run.session), TACIT_OK) << tacit_last_error();
+    EXPECT_EQ(tacit_set_weight_decay(run.session, &decay, 0), TACIT_ERROR_INVALID_ARGUMENT);
+    ASSERT_EQ(tacit_set_weight_decay(run.session, &decay, 1), TACIT_OK);
+    std::mt19937 noise(rank);
+    for (int step = 0; step < steps; ++step) {
+      tacit_begin_step(run.session, 1, lr, 1);
+      for (float& weight : run.model) weight *= static_cast<float>(1 - lr * decay);
+      for (float& weight : std::span(run.model).subspan(1)) weight += noise() % 2 == 0 ? 0.02F : -0.02F;
+      ASSERT_EQ(tacit_end_step(run.session), TACIT_OK) << tacit_last_error();
+    }
+    ASSERT_EQ(tacit_end(run.session), TACIT_OK);
+    EXPECT_NEAR(-std::log(run.model[0]) / (steps * lr), decay, 0.03 * decay);
+  });
 }
 
 TEST(NetworkCallbacks, FailureAtAnyPointEndsTheRunOnAllRanks) {

@@ -125,7 +125,7 @@ class Machine:
             time.sleep(0.05)
 
     def invitation(self):
-        return self.wait_for(r"--join (\S+) ")[1]
+        return self.wait_for(r"TACIT_INVITATION=(\S+) ")[1]
 
     def finish(self, code=0):
         with contextlib.suppress(subprocess.TimeoutExpired):

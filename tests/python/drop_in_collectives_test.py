@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import datetime
+import os
 import random
 import socket
 import struct
@@ -22,11 +23,13 @@ from tacit.torch._drop_in._channel import Channel, wait
 from tacit.torch._drop_in._gateway import Gateway, describe
 from tacit.torch._drop_in._settings import Invitation, Node, Settings
 
+CPU_0 = torch.device("cpu", 0)
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
 SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]
 OPERATIONS = [
     *("all_reduce", "reduce", "broadcast", "all_gather", "all_gather_into_tensor", "gather"),
     *("scatter", "reduce_scatter_tensor", "all_gather_object", "broadcast_object_list", "barrier"),
+    "all_to_all_single",
 ]
 fuzz = hypothesis.settings(deadline=None, database=None, max_examples=300)
 json_values = strategies.recursive(
@@ -63,6 +66,7 @@ def random_collective(choices, ranks, group):
         ),
         "all_gather_object": lambda: dist.all_gather_object(objects, objects[0], group),
         "broadcast_object_list": lambda: dist.broadcast_object_list(objects, root, group),
+        "all_to_all_single": lambda: dist.all_to_all_single(flat, flat.clone(), **options),
         "barrier": lambda: dist.barrier(**options),
     }
     if work := calls[name]():
@@ -112,6 +116,93 @@ def test_supports_views_parameters_and_other_threads():
     assert drop_in.run(unusual_collectives) == 2 * [[[0.5, 1.5, 2.5], 2, [True, False], 2, "gloo"]]
 
 
+def other_calls():
+    """Use what libraries call, beside the plain collectives."""
+    from torch.distributed import _functional_collectives as functional
+    from torch.distributed.nn.functional import all_gather
+
+    dist.destroy_process_group()
+    dist.set_debug_level(dist.DebugLevel.DETAIL)
+    dist.init_process_group("cpu:gloo", **new_store())
+    dist.set_debug_level(dist.DebugLevel.OFF)
+    group = dist.new_group(backend="gloo")
+    rank = dist.get_rank()
+    values = torch.tensor([1.0 + rank], requires_grad=True)
+    weighted = torch.cat(all_gather(values, group)) * torch.tensor([1, 2, 3])
+    (gradient,) = torch.autograd.grad(weighted.sum(), values)
+    uneven = torch.empty(3 * (1 + rank))
+    dist.all_to_all_single(uneven, torch.arange(6.0) + rank, 3 * [1 + rank], [1, 2, 3], group)
+    tensors = [torch.ones(1), torch.full((2,), 1.0 + rank)]
+    with dist._coalescing_manager(group):
+        for tensor in tensors:
+            dist.all_reduce(tensor, group=group)
+    work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
+    work.wait(*[datetime.timedelta(seconds=60)] * (torch.__version__ >= "2.7"))
+    dist.monitored_barrier(group)
+    tensors += [gradient, uneven, *work.get_future().wait()]
+    tensors += [functional.all_reduce(values.detach(), "sum", group) + 0]
+    return [
+        [tensor.tolist() for tensor in tensors],
+        group._get_backend(torch.device("cpu")).size(),
+        work.is_completed(),
+        dist.get_backend_config(),
+    ]
+
+
+def new_store():
+    rank, size = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE"))
+    return {"store": dist.FileStore("store", size), "rank": rank, "world_size": size}
+
+
+def test_the_rest_of_a_group_behaves_like_gloo():
+    assert drop_in.run(other_calls, (1, 2)) == drop_in.run_with_gloo(other_calls, 3)
+
+
+def split_bound_group():
+    dist.destroy_process_group()
+    dist.init_process_group("gloo", **new_store(), device_id=CPU_0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    groups = [dist.split_group(split_ranks=one) for one in ([[0, 1], [2, 3]], [[0, 2], [1, 3]])]
+    sums = [torch.tensor(dist.get_rank()) for _ in groups]
+    for total, group in zip(sums, groups):
+        dist.all_reduce(total, group=group)
+    devices = {str(one.bound_device_id) for one in (dist.group.WORLD, model.process_group, *groups)}
+    return list(map(int, sums)), list(devices)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="device_id must be a GPU")
+def test_groups_inherit_the_device_and_can_be_split():
+    sums, devices = zip(*drop_in.run(split_bound_group, (2, 2)))
+    assert sums == ([1, 2], [1, 4], [5, 2], [5, 4])
+    assert devices == 4 * (["cpu:0"],)
+
+
+def wait_with_own_timeout(case):
+    """Wait for longer than the default group allows."""
+    dist.destroy_process_group()
+    dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
+    hours = datetime.timedelta(hours=2)
+    patient = dist.new_group(timeout=hours)
+    model = torch.nn.Linear(1, 1)
+    if case == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(model, process_group=patient)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(3):
+        time.sleep(3 * (dist.get_rank() == 0 and step == 1))
+        if case == "group":
+            dist.barrier(patient)
+        elif case == "call":
+            dist.monitored_barrier(timeout=hours)
+        else:
+            model(torch.ones(1)).backward()
+            optimizer.step()
+
+
+@pytest.mark.parametrize("case", ["group", "call", "ddp"])
+def test_a_wait_has_the_timeout_of_its_group_or_call(case):
+    drop_in.run(wait_with_own_timeout, settings={"method": "parallel"}, case=case)
+
+
 def disagree(case):
     is_first = dist.get_rank() == 0
     if case == "size":
@@ -122,6 +213,9 @@ def disagree(case):
         raise KeyError("label")
     elif case == "send":
         (dist.send if is_first else dist.recv)(torch.ones(1), int(is_first))
+    elif case == "batched send":
+        operation = dist.P2POp(dist.isend if is_first else dist.irecv, torch.ones(1), int(is_first))
+        dist.batch_isend_irecv([operation])
     elif case == "timeout":
         dist.destroy_process_group()
         dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
@@ -136,6 +230,7 @@ def disagree(case):
         ("exit", "has reached the end of the script"),
         ("exception", "label"),
         ("send", "not supported in a process group that spans sites"),
+        ("batched send", "not supported in a process group that spans sites"),
         ("timeout", "has not reached barrier"),
     ],
 )

@@ -1,7 +1,7 @@
 """Tests the launchers of unmodified DDP scripts."""
 
-import argparse
 import contextlib
+import io
 import json
 import os
 import pathlib
@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 
 import pytest
 import torch
@@ -24,9 +25,10 @@ import tacit
 from drop_in import EXAMPLE, Machine
 from job import PROGRAM
 from sites import free_port, wait_until
-from tacit.torch._drop_in import _rank, _trial
+from tacit.torch._drop_in import _copies, _rank, _trial
 from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
 from tacit.torch._drop_in._record import _Recorder
+from tacit.torch._drop_in._script import Script
 from training import recorded_warnings
 
 ROOT = EXAMPLE.parents[1]
@@ -65,7 +67,8 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
 
 
 @pytest.mark.full
-def test_interrupting_the_first_machine_stops_the_others(tmp_path):
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
     script = [EXAMPLE, "--samples=640", "--epochs=1000"]
     with (
         Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, *script) as first,
@@ -74,10 +77,12 @@ def test_interrupting_the_first_machine_stops_the_others(tmp_path):
         ) as second,
     ):
         first.wait_for("epoch 0")
-        first.process.send_signal(signal.SIGINT)
-        assert "no file at saved.pt" in first.finish(128 + signal.SIGINT)
-        output = second.finish(128 + signal.SIGTERM)
-    assert "has been interrupted" in output
+        secret = first.invitation().partition("@")[0]
+        assert secret not in pathlib.Path(f"/proc/{second.process.pid}/cmdline").read_text()
+        first.process.send_signal(number)
+        assert "no file at saved.pt" in first.finish(128 + number)
+        output = second.finish(1)
+    assert "the first machine has stopped the job" in output
     assert ": it adds `--epochs=999`" in output
     assert "has passed other arguments" in first.output
 
@@ -105,12 +110,163 @@ def test_share_replaces_only_the_files_of_the_first_machine():
     assert [second == first | {"out/own": "1"}, third == first] == [True, True]
 
 
+def shared_links():
+    links = {name: os.readlink(f"out/{name}") for name in ("latest", "best")}
+    return links, [pathlib.Path("out", name, "weights").read_text() for name in ("latest", "data")]
+
+
+def share_links():
+    rank = os.environ["RANK"]
+    out = pathlib.Path(rank, "out").absolute()
+    (out / "step1").mkdir(parents=True)
+    if rank == "0":
+        for directory in (out / "step2", out.with_name("outside")):
+            directory.mkdir()
+            (directory / "weights").write_text(directory.name)
+        (out / "best").symlink_to(out / "step2")
+        (out / "data").symlink_to("../outside")
+        (out / "data/cycle").symlink_to(".")
+    (out / "latest").symlink_to("step2" if rank == "0" else "step1")
+    os.chdir(rank)
+    return drop_in.run_rank("drop_in_launch_test.shared_links", (1, 1), {"share": ["out"]}, {})
+
+
+def test_share_copies_links_to_directories():
+    _, second = job.run("drop_in_launch_test.share_links", 2)
+    assert second["result"] == [{"latest": "step2", "best": "step2"}, ["step2", "outside"]]
+
+
+def share_slowly():
+    """Copy for longer than any wait may take. The second rank of each node takes no part."""
+    _copies._STALL_S = 2
+    _copies._PIECE_BYTES = 50_000
+    original = _rank.Collectives
+
+    def impatient(network):
+        collectives = original(network)
+        collectives.timeout_s = 2
+        return collectives
+
+    _rank.Collectives = impatient
+    os.makedirs(node := str(int(os.environ["RANK"]) // 2), exist_ok=True)
+    os.chdir(node)
+    if os.environ["RANK"] == "0":
+        pathlib.Path("saved").write_text(500_000 * "x")
+    settings = {"share": ["saved"], "mbit": 1}
+    return drop_in.run_rank("drop_in_launch_test.shared_files", (2, 2), settings, {})
+
+
+def test_a_copy_that_makes_progress_does_not_time_out():
+    for rank in job.run("drop_in_launch_test.share_slowly", 4):
+        assert rank.get("result") == {"saved": 500_000 * "x"}, rank.get("error")
+
+
+def run_on_two_machines(directory, source, name="train.py", **variables):
+    """Join with the printed command. Return the exit codes and the outputs."""
+    script = directory / name
+    script.write_text(source)
+    script.chmod(0o755)
+    variables["PATH"] = f"{directory}:{os.path.dirname(PROGRAM)}:{os.environ['PATH']}"
+    command = [script if script.suffix else name, "--log", "-m"]
+    with Machine(directory / "a", *LAUNCH, *local_job(), *command, **variables) as first:
+        line = first.wait_for(r"(?m)^  (TACIT_INVITATION=.*)\n")[1]
+        with Machine(directory / "b", "sh", "-c", f"exec env {line}", **variables) as second:
+            codes = [machine.process.wait(600) for machine in (first, second)]
+            return codes, first.output + second.output
+
+
+LATE_SAVES = f"""#!{sys.executable}
+import atexit, os, sys, threading, time, torch, torch.distributed as dist
+
+class Config:
+    pass
+
+def save(name):
+    time.sleep(1)
+    total = torch.ones(1)
+    dist.all_reduce(total, group=group)
+    torch.save([Config(), total], name)
+
+assert sys.argv[1:] == ["--log", "-m"] and "TACIT_INVITATION" not in os.environ
+dist.init_process_group("gloo")
+group = dist.new_group()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+assert model.process_group.size() == 1
+atexit.register(save, "at exit")
+threading.Thread(target=save, args=["in a thread"]).start()
+"""
+
+
+def test_an_entry_point_ends_after_its_threads_and_exit_handlers(tmp_path):
+    codes, output = run_on_two_machines(tmp_path, LATE_SAVES, "train-model")
+    assert codes == [0, 0], output
+    for machine in "ab":
+        assert {path.name for path in (tmp_path / machine).iterdir()} == {
+            "log",
+            "in a thread",
+            "at exit",
+        }
+
+
+NESTED = """
+import os, sys, torch
+
+def train(*_):
+    weight = torch.ones(1, requires_grad=True)
+    weight.backward()
+    torch.optim.SGD([weight]).step()
+
+if "CHILD" in os.environ:
+    assert os.environ["CUSTOMIZED"] == str(os.getpid())
+    torch.distributed.init_process_group("gloo")
+elif __name__ == "__main__":
+    {}
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "launch",
+    [
+        "os.system(f'CHILD=1 {sys.executable} -m torch.distributed.run --standalone {__file__}')",
+        "torch.multiprocessing.spawn(train)",
+        "torch.multiprocessing.start_processes(train, start_method='fork')",
+    ],
+    ids=["torchrun", "spawn", "fork"],
+)
+def test_a_script_that_starts_its_own_launcher_is_an_error(tmp_path, launch):
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os; os.environ['CUSTOMIZED'] = str(os.getpid())"
+    )
+    path = f"{tmp_path}:{os.environ['PYTHONPATH']}"
+    codes, output = run_on_two_machines(tmp_path, NESTED.format(launch), PYTHONPATH=path)
+    assert codes == [1, 1]
+    assert "ConfigError: the script trains in a child process" in output
+
+
+def introduce(version):
+    torch.__version__ = type(torch.__version__)(version)
+    with contextlib.redirect_stderr(io.StringIO()) as output:
+        network = types.SimpleNamespace(site=0, sites=[[0], [1]], size=2, restarts=0)
+        _rank._introduce(network)
+    return "is newer than" in output.getvalue()
+
+
+def test_an_untested_release_of_pytorch_gets_a_notice():
+    major, minor = _rank.NEWEST_TESTED_TORCH
+    assert f"torch=={major}.{minor}." in (ROOT / "tests/requirements-torch-newest.txt").read_text()
+    versions = f"{major}.{minor}.1+cpu", f"{major}.{minor + 1}.0a0"
+    calls = [["drop_in_launch_test.introduce", {"version": version}] for version in versions]
+    assert job.run_all(calls, 1) == [(False,), (True,)]
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         (["--nnodes=2:4", EXAMPLE], "--nnodes must be one number"),
         (["--nnodes", "2", "--method", "gosip", EXAMPLE], "gossip"),
+        (["--nnodes=2", "--method=adpsgd", EXAMPLE], "pass --steps"),
         (["--nnodes=2", "missing.py"], "missing.py does not exist"),
         (["--join", "host", EXAMPLE], "the invitation must be"),
         (["--join", "host:1", EXAMPLE], "need a shared secret"),
@@ -181,16 +337,18 @@ def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
     assert record["gradient_bytes"] == 4040
 
 
+def run_script(path):
+    Script(path, False, []).run()
+    return sys.argv[-1]() is not None
+
+
 @pytest.mark.parametrize("end", ["", "raise SystemExit"])
-def test_the_variables_of_a_script_outlive_it(end, tmp_path, monkeypatch):
-    monkeypatch.setattr(sys, "argv", [])
-    monkeypatch.setattr(sys, "path", list(sys.path))
+def test_the_variables_of_a_script_outlive_it(end, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
         f"import sys, weakref\nmodel = set()\nsys.argv.append(weakref.ref(model))\n{end}"
     )
-    _rank.run_script(argparse.Namespace(script=str(script), module=False, arguments=[]))
-    assert sys.argv[-1]() is not None
+    assert job.run("drop_in_launch_test.run_script", 1, path=str(script)) == (True,)
 
 
 def test_a_trial_reports_runs_that_cannot_be_compared():
@@ -217,6 +375,52 @@ def test_a_trial_without_matplotlib_prints_its_table(tmp_path, monkeypatch, caps
     assert not (tmp_path / "loss.svg").exists()
 
 
+@pytest.mark.parametrize("error", [tacit.Error("failed"), KeyboardInterrupt()])
+def test_a_trial_that_fails_reports_its_finished_runs(error, tmp_path, monkeypatch, capsys):
+    def train(name, *_):
+        if name == "ddp":
+            raise error
+        return _trial._Run([3, 2], [0, 1], 4)
+
+    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(_trial, "_train", train)
+    with pytest.raises(SystemExit, match="failed|130"):
+        _trial.main()
+    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
+
+
+UNCLEAN_EXITS = """
+import atexit, os, signal, sys, time, torch, torch.distributed as dist
+
+assert sys.argv[2:] == ["--log", "-m", "--"], sys.argv
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for _ in range(20 // dist.get_world_size()):
+    model(torch.ones(8)).backward()
+    optimizer.step()
+if sys.argv[1] == "ddp" and dist.get_rank() == 1:
+    atexit.register(os.abort)
+elif sys.argv[1] == "one":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    open(f"{os.getpid()}.pid", "w")
+    atexit.register(time.sleep, 3600)
+"""
+
+
+@pytest.mark.full
+def test_a_trial_survives_scripts_that_abort_or_hang_at_their_exit(tmp_path):
+    (tmp_path / "train.py").write_text(UNCLEAN_EXITS)
+    script = ["train.py", "{run}", "--log", "-m", "--"]
+    with Machine(tmp_path, PROGRAM, "trial", "--mbit=100", *script) as trial:
+        output = trial.finish()
+    assert output.count("has not exited cleanly") == 2
+    assert re.search(r"unlimited link +10 .*\ntacit, 100 Mbit/s +10 .*\none machine +20 ", output)
+    (path,) = tmp_path.glob("*.pid")
+    wait_until(lambda: not pathlib.Path("/proc", path.stem, "cwd").exists(), 60)
+
+
 @pytest.mark.full
 def test_a_terminated_trial_stops_its_ranks(tmp_path):
     (tmp_path / "train.py").write_text(
@@ -239,7 +443,7 @@ def test_the_trial_of_the_quickstart_reaches_the_loss_of_ddp(tmp_path):
         losses_of((tmp_path / f"trial/{n}/node0.log").read_text()) for n in ("ddp", "tacit")
     )
     assert own[2] < ddp[1]
-    assert "--join" not in (tmp_path / "trial/tacit/node0.log").read_text()
+    assert "INVITATION" not in (tmp_path / "trial/tacit/node0.log").read_text()
     assert (tmp_path / "trial/loss.svg").read_text().count("line2d") > 6
 
 

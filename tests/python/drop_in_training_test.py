@@ -273,7 +273,7 @@ def overflow_on_one_site(is_fused):
     return summary(model)
 
 
-@pytest.mark.parametrize("is_fused", [False, True][: 1 + (torch.__version__ >= "2.4")])
+@pytest.mark.parametrize("is_fused", [False, True])
 def test_a_float16_overflow_on_one_site_keeps_the_sites_in_step(is_fused):
     check_one_model(drop_in.run(overflow_on_one_site, settings=SLOW, is_fused=is_fused))
 
@@ -313,9 +313,9 @@ def test_auto_trains_one_model(case):
 
 
 def test_the_check_notices_sites_that_train_alone():
-    summaries = drop_in.run(variation, settings={"method": 'schedule = "every(500)"'}, case="")
+    ranks = drop_in.attempt(variation, settings={"method": 'schedule = "every(500)"'}, case="")
     with pytest.raises(AssertionError, match="far apart"):
-        check_one_model(summaries)
+        check_one_model([rank["result"] for rank in ranks])
 
 
 def return_to_checkpoint():
@@ -468,13 +468,78 @@ def unsupported(case):
         ("no ddp", "no optimizer gets gradients through"),
         ("bypass", "no optimizer gets gradients through"),
         ("manual", "without passing them to a torch.optim.Optimizer"),
-        ("adpsgd", "pass --steps"),
     ],
 )
 def test_what_would_train_wrongly_fails_at_the_start(case, message):
-    settings = {"method": case} if case == "adpsgd" else {}
-    for rank in drop_in.attempt(unsupported, settings=settings, case=case):
+    for rank in drop_in.attempt(unsupported, case=case):
         assert message in rank["error"]
+
+
+def hidden_steps(case):
+    """Take ordinary steps, and then some that tacit does not see, as in a CUDA graph."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    train(model, optimizer, range(0 if case == "from the start" else 11))
+    for step in range(11, 60):
+        optimizer.zero_grad()
+        gradients = torch.autograd.grad(loss_of(model.module, step), list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients):
+            if case == "update":
+                parameter.data -= 0.002 * gradient.sign()
+            else:
+                parameter.grad = gradient
+        optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("from the start", "a backward pass that tacit has not seen"),
+        ("backward", "a backward pass that tacit has not seen"),
+        ("update", "each site has trained alone"),
+    ],
+)
+def test_steps_that_tacit_does_not_see_are_an_error(case, message):
+    for rank in drop_in.attempt(hidden_steps, settings=SLOW, case=case):
+        assert message in rank["error"]
+
+
+def change_after_training(case):
+    module = wide_model()
+    model = DistributedDataParallel(module)
+    optimizer = adam(model.parameters())
+    average = copy.deepcopy(module)
+    for step in range(30):
+        train(model, optimizer, [step])
+        if case == "second step":
+            optimizer.step()
+        for mean, weight in zip(average.parameters(), module.parameters()):
+            mean.data.lerp_(weight.data, 0.3)
+    if case == "average":
+        for mean, weight in zip(average.parameters(), module.parameters()):
+            weight.data.copy_(mean.data)
+    elif case == "load":
+        module.load_state_dict(wide_model(seed=dist.get_rank()).state_dict())
+    elif case == "unwrapped":
+        del model
+        gc.collect()
+        train(module, optimizer, range(30, 60))
+
+
+@pytest.mark.parametrize("case", ["second step", "average", "load", "unwrapped"])
+def test_other_changes_of_the_weights_are_allowed(case):
+    drop_in.run(change_after_training, settings=SLOW, case=case)
+
+
+def uneven_inputs():
+    model = DistributedDataParallel(make_model())
+    with model.join():
+        train(model, make_optimizer(model), range(4 - dist.get_rank() % 2))
+
+
+def test_uneven_inputs_are_an_error():
+    for rank in drop_in.attempt(uneven_inputs, (2, 2)):
+        assert "join() is not supported with uneven inputs" in rank["error"]
 
 
 def create_galore():

@@ -214,7 +214,7 @@ class TestDdpGuide:
         code = code.replace("12_800", "640").replace("dist.destroy", f"{last_lines}dist.destroy")
         pathlib.Path("train.py").write_text(code)
 
-    @runs(first="tacit launch --nnodes", other="--join INVITATION", code="all_reduce(validation")
+    @runs(first="tacit launch --nnodes", other="TACIT_INVITATION=", code="all_reduce(validation")
     def test_launch(self, first, other, code, tmp_path):
         self.write_script(
             f"validation_loss = torch.tensor(1.0 + dist.get_rank())\n{code}print(validation_loss)\n"
@@ -222,7 +222,9 @@ class TestDdpGuide:
         address = f"--master-addr 127.0.0.1 --master-port {free_port()}"
         first = first.replace("launch", f"launch {address}")
         with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
-            assert "tensor(1.5000)" in shell(other.replace("INVITATION", machine.invitation()))
+            assert "tensor(1.5000)" in shell(
+                other.replace("SECRET@HOST:PORT", machine.invitation())
+            )
             assert "epoch 2" in machine.finish()
 
     @runs(commands="plain_ddp.py")

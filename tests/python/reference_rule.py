@@ -1,4 +1,4 @@
-"""The update rule of `auto`, without the scale and the row weights."""
+"""The update rule of `auto`, without the scale, the row weights and weight decay."""
 
 import torch
 

@@ -121,6 +121,8 @@ def _check_device(device):
 class _Stream:
     """Completes each transfer and event as late as possible."""
 
+    stream_id = 0
+
     def __init__(self):
         self._lock = threading.Lock()
         self.pending = collections.deque()  # functions

@@ -318,7 +318,7 @@ void add_launch_command(CLI::App& program) {
       "These flags are for a command, as in: tacit launch -n 4 -- tacit run --backend tcp\n\n"
       "A Python script in its place runs as a DDP job over slow links:\n"
       "  tacit launch --nnodes 2 --nproc-per-node 8 train.py\n"
-      "  tacit launch --join INVITATION train.py\n"
+      "  TACIT_INVITATION=... tacit launch train.py\n"
       "That has its own flags, such as --method and --share; see tacit launch --help train.py");
   add_process_flags(app, flags);
   add_site_flags(app, flags.settings);

@@ -6,7 +6,7 @@ import torch
 
 
 def module_of(device: torch.device) -> Any:
-    """Return a device's module, if any. PyTorch 2.3 lacks `torch.get_device_module`."""
+    """Return a device's module, if any."""
     return getattr(torch, device.type, None)
 
 
@@ -28,7 +28,7 @@ def synchronize(device: torch.device) -> None:
 def default_device() -> torch.device:
     """Return this machine's accelerator without an index if it has streams, or else the CPU."""
     device: torch.device | None = torch.device("cuda")
-    if hasattr(torch, "accelerator") and torch.accelerator.is_available():  # since PyTorch 2.6
+    if torch.accelerator.is_available():
         device = torch.accelerator.current_accelerator()
     if device is not None and has_streams(device) and module_of(device).is_available():
         return device

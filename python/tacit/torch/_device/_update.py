@@ -89,7 +89,7 @@ class WeightDecays:
         return WeightDecays(*zip(*((entry.first, entry.fraction) for entry in entries)))
 
     def native(self) -> ctypes.Array[WeightDecay]:
-        return (WeightDecay * len(self.firsts))(*zip(self.firsts, self.fractions))
+        return (WeightDecay * len(self.firsts))(*map(WeightDecay, self.firsts, self.fractions))
 
     def decayed_parts(self, piece: Piece) -> Iterator[tuple[Piece, float]]:
         """Yield the parts of a piece that weight decay has shrunk, and by which fraction."""

@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import functools
 import itertools
 import json
 import os
@@ -53,7 +54,7 @@ class Collectives:
     Attributes:
         network: The job's network.
         clock: Counts the points at which DDP would have synchronized all ranks.
-        timeout_s: The time without progress after which a wait fails.
+        timeout_s: The time without progress after which a wait in training fails.
         waited_s: The time that this rank has waited for others, which rounds add to.
     """
 
@@ -72,6 +73,7 @@ class Collectives:
         own: Payload = b"",
         combine: Combine = concatenate,
         ranks: Sequence[int] | None = None,
+        timeout_s: float | None = None,
     ) -> Payload:
         """Combine the payloads of some ranks, or all, in rank order. All receive the result.
 
@@ -84,17 +86,25 @@ class Collectives:
         other_heads = [members[0] for members in sites.values() if members[0] != head]
         clock = self.clock if _is_main_thread() else 0
         call = Call(operation, zlib.crc32(repr(ranks).encode()), clock, script_location())
+        exchange = functools.partial(self._exchange, call, timeout_s or self.timeout_s)
         if network.rank != head:
-            return self._exchange(call, own, [head], [head])[head]
-        result = combine([own, *self._exchange(call, b"", [], followers).values()])
-        parts = self._exchange(call, result, other_heads, other_heads) | {head: result}
+            return exchange(own, [head], [head])[head]
+        result = combine([own, *exchange(b"", [], followers).values()])
+        parts = exchange(result, other_heads, other_heads) | {head: result}
         result = combine([parts[rank] for rank in sorted(parts)])
-        self._exchange(call, result, followers, [])
+        exchange(result, followers, [])
         return result
 
-    def gather(self, purpose: str, value: object, ranks: Sequence[int] | None = None) -> list[Any]:
+    def gather(
+        self,
+        purpose: str,
+        value: object,
+        ranks: Sequence[int] | None = None,
+        timeout_s: float | None = None,
+    ) -> list[Any]:
         """Return the ranks' values, which JSON must be able to represent."""
-        lines = self.run(purpose, json.dumps(value).encode() + b"\n", ranks=ranks)
+        own = json.dumps(value).encode() + b"\n"
+        lines = self.run(purpose, own, ranks=ranks, timeout_s=timeout_s)
         return list(map(json.loads, lines.splitlines()))
 
     def check(self) -> None:
@@ -107,7 +117,7 @@ class Collectives:
                 raise self._mismatch(peer, Call(*channel.header), "has continued to train")
 
     def _exchange(
-        self, call: Call, payload: Payload, targets: list[int], sources: list[int]
+        self, call: Call, timeout_s: float, payload: Payload, targets: list[int], sources: list[int]
     ) -> dict[int, Payload]:
         begin_s = time.monotonic()
         name = _MAIN_THREAD if _is_main_thread() else f"group {call.group}"
@@ -116,12 +126,14 @@ class Collectives:
             lane[peer] = Channel(self.network.connect(peer, name))
         for peer in targets:
             lane[peer].post(call, payload)
-        self._complete(call, {peer: lane[peer] for peer in targets + sources}, sources)
+        self._complete(call, timeout_s, {peer: lane[peer] for peer in targets + sources}, sources)
         if _is_main_thread():
             self.waited_s += time.monotonic() - begin_s
         return {peer: lane[peer].take()[1] for peer in sources}
 
-    def _complete(self, call: Call, channels: Mapping[int, Channel], sources: list[int]) -> None:
+    def _complete(
+        self, call: Call, timeout_s: float, channels: Mapping[int, Channel], sources: list[int]
+    ) -> None:
         """Wait until all messages have been sent, and those of the sources have arrived."""
         progress = _Progress(call, channels.values())
         while True:
@@ -139,10 +151,10 @@ class Collectives:
             for peer, channel in pending.items():
                 if channel.is_closed:
                     self.network.raise_lost(peer)
-                if idle_s > self.timeout_s:
+                if idle_s > timeout_s:
                     raise TimeoutError(
                         f"{self.network.name(peer)} has not reached {_describe(call)} within "
-                        f"{self.timeout_s:g} s, the timeout of init_process_group"
+                        f"{timeout_s:g} s, the timeout of the call or its process group"
                     )
             wait(pending.values())
 

@@ -2,11 +2,13 @@
 
 import collections
 import math
+import time
+from collections.abc import Sequence
 from typing import TypeAlias
 
 import torch
 
-from ..._errors import Error, warn
+from ..._errors import ConfigError, Error, TimeoutError, warn
 from .._replica import _shards
 from .._replica._replica import Replica
 from ._channel import Channel, wait
@@ -20,6 +22,7 @@ _LR_TOLERANCE = 1.01  # for a longer lag in a long run
 _SAMPLES = 128
 _SETTLING_STEPS = 100  # until the model has moved further than a few steps' noise
 _FAR = 0.5  # of the distance that training has covered
+_UNEXPLAINED = 0.1  # of that too
 
 
 class Comparison:
@@ -58,14 +61,21 @@ class Comparison:
         for channel in self._channels.values():
             channel.post(lrs, pack([samples]))
 
-    def warn_if_far(self) -> None:
+    def finish(self, distance: float, steps: int, has_rounds_at_once: bool) -> None:
+        """Warn if the final weights are far apart. A short run may have had no round at all."""
+        if steps >= _SETTLING_STEPS or not has_rounds_at_once:
+            self._distance = distance
+            self.warn_if_far("the job ends with weights that are")
+
+    def warn_if_far(
+        self, subject: str = "the script reads this site's weights, which were recently"
+    ) -> None:
         if self._distance > self._limit:
             self._limit = 2 * self._distance
             warn(
-                "the script reads this site's weights, which were recently far from the mean of "
-                f"all sites: by {self._distance:.0%} of the distance that training has covered. "
-                "For a better checkpoint, decay the learning rate, shuffle the data across the "
-                "sites, or use a method with more frequent rounds"
+                f"{subject} far from the mean of all sites: by {self._distance:.0%} of the "
+                "distance that training has covered. For a better checkpoint, decay the learning "
+                "rate, shuffle the data across the sites, or use a method with more frequent rounds"
             )
 
     def close(self) -> None:
@@ -95,9 +105,16 @@ class Comparison:
 
     def _receive(self, peer: int) -> tuple[_Ranges, bytearray]:
         channel = self._channels[peer]
+        network = self._collectives.network
+        deadline_s = time.monotonic() + self._collectives.timeout_s
         while not channel.has_message:
             if channel.is_closed:
-                self._collectives.network.raise_lost(peer)
+                network.raise_lost(peer)
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(
+                    f"{network.name(peer)} has not continued to train within "
+                    f"{self._collectives.timeout_s:g} s, the timeout of DDP's process group"
+                )
             self._collectives.check()
             wait(self._channels.values())
         return channel.take()
@@ -113,6 +130,28 @@ class Comparison:
                 samples.append(tensor.reshape(-1)[first::stride].to(tensors[0].device, copy=True))
             first = (first - tensor.numel()) % stride
         return torch.cat([one.float() for one in samples]).cpu()
+
+
+def compare_final_weights(collectives: Collectives, samples: Sequence[torch.Tensor]) -> float:
+    """Compare samples of the weights: before the first step, after the last, and now. Collective.
+
+    Return the largest distance of a site from the mean, relative to the distance covered.
+    Raise ConfigError if all sites have continued to train apart, in steps that tacit has not seen.
+    """
+    network = collectives.network
+    own = [one.float() for one in samples] if network.rank == network.sites[network.site][0] else []
+    payload = bytearray(collectives.run("the comparison of the final weights", pack(own)))
+    by_site = torch.frombuffer(payload, dtype=torch.float32).view(len(network.sites), 3, -1)
+    initial, trained, final = by_site.double().unbind(1)
+    before, now = (float((one - one.mean(0)).norm(dim=1).max()) for one in (trained, final))
+    covered = float((final - initial).mean(0).norm())
+    if (final != trained).any(1).all() and now > max(2 * before, _UNEXPLAINED * covered):
+        raise ConfigError(
+            "the sites' weights have moved apart since the last optimizer step that tacit has "
+            "seen, so each site has trained alone. Take all steps with backward() and "
+            "Optimizer.step(), outside of CUDA graphs"
+        )
+    return now / covered if covered else 0
 
 
 def learning_rates(optimizer: torch.optim.Optimizer) -> list[float]:

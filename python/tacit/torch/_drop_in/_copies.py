@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import math
 import os
 import pathlib
 import time
@@ -18,6 +19,8 @@ from ._group import pack, unpack
 
 _PIECE_BYTES = 1 << 22
 _PROGRESS_S = 10
+# A copy fails only if one piece takes this long. The script's timeout is meant for other waits.
+_STALL_S = 1800
 
 
 class _File(NamedTuple):
@@ -26,6 +29,13 @@ class _File(NamedTuple):
     size: int
     mode: int
     digest: str
+
+
+class _Link(NamedTuple):
+    """A symbolic link to a directory of the same tree, such as `latest`."""
+
+    name: str
+    target: str  # relative to its directory
 
 
 class _Meter:
@@ -73,40 +83,87 @@ def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> b
     by_tensor = zip(*collectives.gather("a comparison of the tensors", sums, ranks))
     different = [tensor for tensor, values in zip(tensors, by_tensor) if len(set(values)) > 1]
     meter = _Meter(collectives, "the weights that differ", sum(one.nbytes for one in different))
+    timeout_s = max(collectives.timeout_s, _STALL_S)
+    transfer = functools.partial(collectives.run, ranks=ranks, timeout_s=timeout_s)
     for bucket in _buckets(different):
-        own = pack(bucket if network.rank == ranks[0] else [])
-        payload = collectives.run("the copy of the weights", own, ranks=ranks)
+        payload = transfer(
+            "the copy of the weights", pack(bucket if network.rank == ranks[0] else [])
+        )
         unpack(payload, bucket)
         meter.add(len(payload))
+    transfer("the end of the copy of the weights")  # the sender is ahead by what it has buffered
     return True
 
 
 def copy_files(collectives: Collectives) -> None:
-    """Implement --share. Collective. Files that only another node has are kept."""
+    """Implement --share. Collective. Files that only another node has are kept.
+
+    Only the ranks that transfer a file limit their waits. If they fail, so do the others.
+    """
     network = collectives.network
     leaders = [ranks[0] for ranks in network.nodes]
     if network.rank in leaders:
         for path in network.settings.share:
             _copy_tree(collectives, pathlib.Path(path), leaders)
-    collectives.run("the end of --share")
+    collectives.run("the end of --share", timeout_s=math.inf)
 
 
 def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int]) -> None:
     rank = collectives.network.rank
-    paths = [root, *root.rglob("*")] if rank == 0 else []
-    own = sorted(_describe_file(path) for path in paths if path.is_file())
+    gather = functools.partial(collectives.gather, ranks=leaders, timeout_s=math.inf)
+    entries = list(_walk(root, root.resolve())) if rank == 0 else []
+    own = sorted(entry for entry in entries if isinstance(entry, _File))
     if rank == 0 and not own:
         inform(f"--share has nothing to copy yet, because there is no file at {root}")
-    listed = collectives.gather("the list of shared files", own, leaders)[0]
+    own_links = [entry for entry in entries if isinstance(entry, _Link)]
+    listed, links = gather("the list of shared files", [own, own_links])[0]
     files = [_File(*fields) for fields in listed]
     lacking = [file.name for file in files if rank > 0 and not _has_file(file)]
-    wanted = list(map(set, collectives.gather("the list of missing files", lacking, leaders)))
+    wanted = list(map(set, gather("the list of missing files", lacking)))
     files = [file for file in files if any(file.name in names for names in wanted)]
     meter = _Meter(collectives, str(root), sum(file.size for file in files))
     for file in files:
         ranks = [0, *(leader for leader, names in zip(leaders, wanted) if file.name in names)]
         if rank in ranks:
             _copy_file(collectives, file, ranks, meter)
+    if rank > 0:  # last, so that a link never leads to an incomplete checkpoint
+        for fields in links:
+            _create_link(_Link(*fields), rank)
+
+
+def _walk(
+    path: pathlib.Path, root: pathlib.Path, parents: frozenset[pathlib.Path] = frozenset()
+) -> Iterator[_File | _Link]:
+    """Describe a file or directory. Follow links, except to directories within `root`."""
+    if path.is_file():
+        yield _describe_file(path)
+    elif path.is_dir() and (target := path.resolve()) not in parents:
+        directory = path.parent.resolve()
+        is_internal = target.is_relative_to(root) and directory.is_relative_to(root)
+        if parents and path.is_symlink() and is_internal:
+            yield _Link(str(path), os.path.relpath(target, directory))
+        else:
+            for child in path.iterdir():
+                yield from _walk(child, root, parents | {target})
+
+
+def _create_link(link: _Link, rank: int) -> None:
+    path = pathlib.Path(link.name)
+    if path.resolve() == (path.parent / link.target).resolve():
+        return
+    if path.is_dir() and not path.is_symlink():
+        raise ConfigError(f"--share cannot replace the directory {path} with a link; remove it")
+    partial = _start_partial(path, rank)
+    partial.symlink_to(link.target)
+    partial.replace(path)
+
+
+def _start_partial(path: pathlib.Path, rank: int) -> pathlib.Path:
+    """Return an unused name from which a file can replace `path`."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f".{path.name}.{rank}.partial")
+    partial.unlink(missing_ok=True)
+    return partial
 
 
 def _copy_file(collectives: Collectives, file: _File, ranks: list[int], meter: _Meter) -> None:
@@ -116,15 +173,13 @@ def _copy_file(collectives: Collectives, file: _File, ranks: list[int], meter: _
     if collectives.network.rank == 0:
         with path.open("rb") as source:
             for _ in pieces:
-                meter.add(len(transfer(source.read(_PIECE_BYTES))))
+                meter.add(len(transfer(source.read(_PIECE_BYTES), timeout_s=_STALL_S)))
         return
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.{collectives.network.rank}.partial")
-    partial.unlink(missing_ok=True)
+    partial = _start_partial(path, collectives.network.rank)
     with partial.open("wb") as target:
         partial.chmod(file.mode)
-        for _ in pieces:
-            meter.add(target.write(transfer()))
+        for offset in pieces:  # before the first, other nodes may be receiving other files
+            meter.add(target.write(transfer(timeout_s=_STALL_S if offset else math.inf)))
     os.utime(partial, ns=(file.modified_ns, file.modified_ns))
     partial.replace(path)
 

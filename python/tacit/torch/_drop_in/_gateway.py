@@ -2,6 +2,7 @@
 
 import contextlib
 import enum
+import math
 import queue
 import socket
 import threading
@@ -24,6 +25,7 @@ class Request(str, enum.Enum):
     JOIN = "join"  # of a rank, to the first node
     STORE = "store"  # continues as a connection to the job's TCPStore
     MEET = "meet"  # continues as a connection to the client that has sent the same name
+    WATCH = "watch"  # never answered by a gateway; see _watch.py
 
 
 class Applicant(NamedTuple):
@@ -47,7 +49,7 @@ class Gateway:
         self._lock = threading.Lock()  # guards `_waiting`
         self._waiting: dict[str, socket.socket] = {}
         self.applicants: queue.SimpleQueue[Applicant] = queue.SimpleQueue()
-        address = LOOPBACK if node.invitation.is_loopback else "::"
+        address = node.listening_address
         try:
             self.port = tunnel.listen(address, node.port)
         except ConfigError:
@@ -77,6 +79,8 @@ class Gateway:
                     channel.send(self._node.name, self._node.settings)
                 case [Request.JOIN, *fields]:
                     return self.applicants.put(Applicant(channel, address, fields))
+                case [Request.WATCH]:
+                    channel.receive(math.inf)  # until either side exits
                 case [Request.STORE] if self._store is not None:
                     store = socket.create_connection((LOOPBACK, self._store.port))
                     return self._tunnel.splice(connection, store)

@@ -1,8 +1,10 @@
-"""The process group that a script gets if its ranks span several sites."""
+"""The backend that a script's process group gets if its ranks span several sites."""
 
+import datetime
 import functools
+import struct
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -12,6 +14,7 @@ from ..._errors import ConfigError
 from ._channel import Payload
 from ._collectives import Collectives, Combine, Usage, concatenate
 
+NAME = "tacit"
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
     "AVG": torch.add,
@@ -22,23 +25,43 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "BOR": torch.bitwise_or,
     "BXOR": torch.bitwise_xor,
 }
-_ProcessGroup: Any = dist.ProcessGroup  # its stubs differ between versions of PyTorch
+_c10d: Any = torch._C._distributed_c10d  # its stubs differ between versions of PyTorch
 
 
-class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
+def _allows_python_backends() -> bool:
+    try:
+        type("Probe", (_c10d.Backend,), {})(0, 1)
+    except TypeError:
+        return False
+    return True
+
+
+# Before PyTorch 2.15, a backend in Python has to take the place of the whole process group.
+_IS_BACKEND = _allows_python_backends()
+_Base: Any = _c10d.Backend if _IS_BACKEND else _c10d.ProcessGroup
+
+
+class CrossSiteBackend(_Base):  # type: ignore[misc]
     """Expresses PyTorch's collectives as a reduction or a concatenation in host memory.
 
     They complete before they return, even with `async_op`.
     """
 
-    _device_types = [torch.device("cpu")]  # for objects and barriers; tensors may be anywhere
+    supports_splitting = False
+    supports_coalescing = False
 
-    def __init__(self, collectives: Collectives, usage: Usage, ranks: Sequence[int]) -> None:
+    def __init__(
+        self,
+        collectives: Collectives,
+        usage: Usage,
+        ranks: Sequence[int],
+        timeout: datetime.timedelta,
+    ) -> None:
         super().__init__(ranks.index(collectives.network.rank), len(ranks))
         self._collectives = collectives
         self._usage = usage
         self._ranks = ranks
-        self._name = ""
+        self.timeout_s = timeout.total_seconds()
 
     def allreduce(self, tensors: list[Tensor] | Tensor, opts: Any = None) -> Any:
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
@@ -58,36 +81,77 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         is_source = self.rank() == opts.rootRank
         own = tensors if is_source else []
-        result = self._run(f"broadcast from {opts.rootRank}", tensors, own)
+        result = self._run(f"broadcast from {opts.rootRank}", tensors, own, opts)
         return _finish(tensors, None if is_source else result)
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
-        result = self._run(f"scatter from {opts.rootRank}", outputs, inputs[0] if inputs else [])
+        own = inputs[0] if inputs else []
+        result = self._run(f"scatter from {opts.rootRank}", outputs, own, opts)
         return _finish(outputs, result[self.rank() * _size(outputs) :])
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
         _check_match(outputs[0][self.rank()], inputs[0])
-        return _finish(outputs[0], self._run("all_gather", outputs[0], inputs))
+        return _finish(outputs[0], self._run("all_gather", outputs[0], inputs, opts))
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> Any:
         self._split(output, input)
-        return _finish([output], self._run("all_gather", [output], [input]))
+        return _finish([output], self._run("all_gather", [output], [input], opts))
+
+    def allgather_coalesced(
+        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        tensors = [tensor for of_rank in outputs for tensor in of_rank]
+        return _finish(tensors, self._run("all_gather", tensors, inputs, opts))
 
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
-        result = self._run(f"gather to {opts.rootRank}", inputs, inputs)
+        result = self._run(f"gather to {opts.rootRank}", inputs, inputs, opts)
         return _finish(outputs[0] if outputs else [], result)
 
-    def barrier(self, opts: Any = None) -> Any:
-        return _finish([], self._run("barrier", [], []))
+    def gather_single(self, output: Tensor, input: Tensor, opts: Any) -> Any:
+        return self.gather([[output]] if self.rank() == opts.rootRank else [], [input], opts)
 
-    def monitored_barrier(self, *_: object, **__: object) -> None:
-        self.barrier()
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Any:
+        """Gather all inputs, each rank's after their sizes, and keep those for this rank."""
+        header = struct.Struct(f"<{self.size()}Q")
+        own = _view(bytearray(header.pack(*(one.nbytes for one in inputs))))
+        gathered = self._run("all_to_all", [], [own, *inputs], opts)
+        result = bytearray()
+        offset = 0
+        for output in outputs:
+            sizes = header.unpack_from(gathered, offset)
+            if sizes[self.rank()] != output.nbytes:
+                raise ValueError("the inputs and the outputs of all_to_all have different sizes")
+            begin = offset + header.size + sum(sizes[: self.rank()])
+            result += gathered[begin : begin + output.nbytes]
+            offset += header.size + sum(sizes)
+        return _finish(outputs, result)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        input: Tensor,
+        output_sizes: list[int],
+        input_sizes: list[int],
+        opts: Any = None,
+    ) -> Any:
+        outputs, inputs = (
+            list(whole.split_with_sizes(sizes) if sizes else whole.tensor_split(self.size()))
+            for whole, sizes in ((output.detach(), output_sizes), (input.detach(), input_sizes))
+        )
+        self.alltoall(outputs, inputs, opts)
+        return _finish([output], None)
+
+    def barrier(self, opts: Any = None) -> Any:
+        return _finish([], self._run("barrier", [], [], opts))
+
+    def monitored_barrier(self, opts: Any, wait_all_ranks: bool = False) -> None:
+        self.barrier(opts)
 
     def all_gather_single_coalesced(
         self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
     ) -> Any:
         for output, input in zip(outputs, inputs):
-            self.all_gather_single(output, input)
+            self.all_gather_single(output, input, opts)
         return _finish(outputs, None)
 
     def reduce_scatter_single_coalesced(
@@ -99,33 +163,25 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
 
     def send(self, *_: object) -> NoReturn:
         raise ConfigError(
-            "send, recv and all_to_all are not supported in a process group that spans sites. "
-            "Keep pipeline, expert and context parallelism within each site, in a group of its own"
+            "send and recv are not supported in a process group that spans sites. Keep pipeline "
+            "and context parallelism within each site, in a group of its own"
         )
 
     recv = send
     recv_anysource = send
-    alltoall = send
-    all_to_all_single = send
     allreduce_coalesced = allreduce
 
-    # The names in earlier versions of PyTorch.
-    alltoall_base = send
-    _allgather_base = all_gather_single
-    _reduce_scatter_base = reduce_scatter_single
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    def start_coalescing(self, *_: object) -> None:
+        """Do nothing, because each collective completes at once."""
+
+    def end_coalescing(self, *_: object) -> Any:
+        return _finish([], None)
+
+    def set_timeout(self, timeout: datetime.timedelta) -> None:
+        self.timeout_s = timeout.total_seconds()
 
     def getBackendName(self) -> str:
-        return "tacit"
-
-    def getGroupName(self) -> str:
-        return self._name
-
-    def _set_group_name(self, name: str) -> None:
-        self._name = name
-
-    group_name = property(getGroupName)
+        return NAME
 
     def _split(self, whole: Tensor, part: Tensor) -> list[Tensor]:
         parts = list(whole.reshape(-1).tensor_split(self.size()))
@@ -144,7 +200,7 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
             values = (_view(part).view(dtype) for part in parts)
             return pack([functools.reduce(_REDUCTIONS[name], values)])
 
-        result = self._run(f"{operation} ({name})", tensors, tensors, combine)
+        result = self._run(f"{operation} ({name})", tensors, tensors, opts, combine)
         if name == "AVG":
             result = pack([(_view(result).view(dtype) / self.size()).to(dtype)])
         return result
@@ -154,13 +210,70 @@ class CrossSiteGroup(_ProcessGroup):  # type: ignore[misc]
         operation: str,
         compared: list[Tensor],
         own: list[Tensor],
+        opts: Any,
         combine: Combine = concatenate,
     ) -> Payload:
         """Run a collective, in which all ranks must have tensors like the `compared` ones."""
         if compared:
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
-        self._usage.count(operation, _size(compared))
-        return self._collectives.run(operation, pack(own), combine, self._ranks)
+        self._usage.count(operation, _size(compared or own))
+        timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
+        own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0
+        timeout_s = own_s if own_s > 0 else self.timeout_s
+        return self._collectives.run(operation, pack(own), combine, self._ranks, timeout_s)
+
+
+class _CrossSiteGroup(CrossSiteBackend):
+    """Adds what a process group has beside its backend, and the names in earlier releases."""
+
+    _device_types = [torch.device("cpu")]  # for objects and barriers; tensors may be anywhere
+    _name = ""
+
+    alltoall_base = CrossSiteBackend.all_to_all_single
+    _allgather_base = CrossSiteBackend.all_gather_single
+    _reduce_scatter_base = CrossSiteBackend.reduce_scatter_single
+    allgather_into_tensor_coalesced = CrossSiteBackend.all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = CrossSiteBackend.reduce_scatter_single_coalesced
+    _start_coalescing = CrossSiteBackend.start_coalescing
+    _end_coalescing = CrossSiteBackend.end_coalescing
+
+    def _get_backend(self, device: torch.device) -> CrossSiteBackend:
+        return self
+
+    def getGroupName(self) -> str:
+        return self._name
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    group_name = property(getGroupName)
+
+
+class _CompletedWork(_c10d.Work):  # type: ignore[misc]
+    def __init__(self, future: torch.futures.Future[list[Tensor]]) -> None:
+        super().__init__()
+        self._future = future
+
+    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def get_future(self) -> torch.futures.Future[list[Tensor]]:
+        return self._future
+
+    def result(self) -> list[Tensor]:
+        return self._future.value()
+
+
+def create_backend(
+    collectives: Collectives, usage: Usage, options: Any, _: object
+) -> CrossSiteBackend:
+    """Implement the extended API of `Backend.register_backend`."""
+    ranks = options.global_ranks_in_group or list(range(options.group_size))
+    kind = CrossSiteBackend if _IS_BACKEND else _CrossSiteGroup
+    return kind(collectives, usage, ranks, options.timeout)
 
 
 def pack(tensors: Sequence[Tensor]) -> bytearray:
@@ -205,4 +318,6 @@ def _finish(outputs: list[Tensor], result: Payload | None) -> Any:
         unpack(result, outputs)
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(outputs)
-    return cast(Any, torch._C._distributed_c10d)._create_work_from_future(future)
+    if torch.__version__ < "2.7":  # its functional collectives drop the Python part of a Work
+        return _c10d._create_work_from_future(future)
+    return _CompletedWork(future)

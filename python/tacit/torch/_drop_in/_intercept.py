@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import importlib
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn, Protocol, cast
 
 import torch
@@ -23,7 +23,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ..._errors import ConfigError
 from .._sites._launch import without_gradients
-from ._group import CrossSiteGroup
+from . import _group
+from ._startup import sitecustomize as children
 from ._training import Training
 
 _c10d: Any = dist.distributed_c10d
@@ -92,33 +93,74 @@ def observe_skipped_steps(observer: StepObserver) -> None:
 
 def _route_process_groups(training: Training) -> None:
     """Give a group that spans sites tacit's backend, under the name of the requested one."""
-    collectives = training.collectives
-    ranks: list[int] = []  # of the group that is being created
-    dist.Backend.register_backend(
-        "tacit", lambda *_: CrossSiteGroup(collectives, training.usage, ranks), devices=["cpu"]
-    )
+    network = training.collectives.network
+    create = functools.partial(_group.create_backend, training.collectives, training.usage)
+    dist.Backend.register_backend(_group.NAME, create, extended_api=True, devices=["cpu"])
 
     @_wraps(_c10d, "_new_process_group_helper")
     def _(original: _Function, *args: Any, **kwargs: Any) -> Any:
-        nonlocal ranks
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
         ranks = arguments["global_ranks_in_group"]
         if not ranks:
-            ranks = list(range(collectives.network.size))
-            collectives.timeout_s = arguments["timeout"].total_seconds()
-            if (arguments["group_rank"], arguments["group_size"]) != (
-                collectives.network.rank,
-                len(ranks),
-            ):
+            ranks = list(range(network.size))
+            training.collectives.timeout_s = arguments["timeout"].total_seconds()
+            children.allow_process_groups()
+            if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
                 raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
-        if not _spans_sites(training, ranks):
+        if network.rank not in ranks or not _spans_sites(training, ranks):
             return original(**arguments)
         if ranks != sorted(ranks):
             raise ConfigError("the ranks of a process group that spans sites must be sorted")
-        group, store = original(**arguments | {"backend": dist.Backend("tacit"), "device_id": None})
-        if isinstance(group, CrossSiteGroup):
-            _c10d._world.pg_map[group] = arguments["backend"], store
+        requested = _c10d.BackendConfig(arguments["backend"])
+        devices = dict.fromkeys(["cpu", *requested.get_device_backend_map()])
+        backend = ",".join(f"{device}:{_group.NAME}" for device in devices)
+        with _without_debug_wrapper():
+            group, store = original(**arguments | {"backend": dist.Backend(backend)})
+        _c10d._world.pg_map[group] = arguments["backend"], store
+        _c10d._world.pg_backend_config[group] = str(requested)
+        if device := arguments.get("device_id"):
+            group.bound_device_id = device  # the groups within a site inherit it
         return group, store
+
+    def split_group(original: _Function, *args: Any, **kwargs: Any) -> Any:
+        """Create new groups instead, because only some of them may need tacit's backend."""
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        parent: Any = arguments.get("parent_pg") or dist.group.WORLD
+        if not _is_cross_site(training, parent):
+            return original(**arguments)
+        own = dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.15.dev0" else None
+        for members in arguments["split_ranks"]:
+            ranks = [dist.get_global_rank(parent, member) for member in members]
+            group = dist.new_group(
+                ranks,
+                timeout=arguments.get("timeout"),
+                backend=arguments.get("backend") or dist.get_backend(parent),
+                pg_options=arguments.get("pg_options"),
+                use_local_synchronization=parent.size() < network.size,
+                group_desc=arguments.get("group_desc"),
+            )
+            if network.rank in ranks:
+                own = group
+        return own
+
+    for module in (dist, _c10d, torch.distributed.device_mesh):
+        if hasattr(module, "split_group"):
+            _wraps(module, "split_group")(split_group)
+
+
+@contextlib.contextmanager
+def _without_debug_wrapper() -> Iterator[None]:
+    """Leave out the checks of TORCH_DISTRIBUTED_DEBUG=DETAIL, whose Gloo cannot span sites.
+
+    tacit's backend always compares the ranks' calls.
+    """
+    levels: Any = dist  # its stubs lack these names
+    level = levels.get_debug_level()
+    levels.set_debug_level(levels.DebugLevel.OFF)
+    try:
+        yield
+    finally:
+        levels.set_debug_level(level)
 
 
 def _confine_ddp(training: Training) -> None:
@@ -133,11 +175,13 @@ def _confine_ddp(training: Training) -> None:
         arguments = inspect.signature(original).bind(wrapper, *args, **kwargs).arguments
         mesh = arguments.get("device_mesh")
         group = arguments.get("process_group") if mesh is None else mesh.get_group()
-        if group is not None and not isinstance(group, CrossSiteGroup):
+        if group is not None and not _is_cross_site(training, group):
             original(**arguments)
             return
         if dist.get_world_size(group) != dist.get_world_size():
             raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
+        spanning: Any = group or dist.group.WORLD
+        training.collectives.timeout_s = spanning._get_backend(torch.device("cpu")).timeout_s
         original(**arguments | {"process_group": None, "device_mesh": None})
         training.add_wrapper(wrapper)
 
@@ -153,11 +197,18 @@ def _confine_ddp(training: Training) -> None:
 
     @_wraps(DistributedDataParallel, "register_comm_hook")
     def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
-        if state is None or isinstance(state, CrossSiteGroup):
+        if state is None or _is_cross_site(training, state):
             state = wrapper.process_group
         elif hasattr(state, "process_group"):
             state.process_group = wrapper.process_group
         original(wrapper, state, hook)
+
+    @_wraps(DistributedDataParallel, "join_hook")
+    def _(original: _Function, wrapper: Any, **kwargs: Any) -> Any:
+        hook = original(wrapper, **kwargs)
+        if wrapper.process_group is training.ranks.device_group:
+            hook.main_hook = _refuse_uneven_inputs  # on a rank that has run out of data
+        return hook
 
 
 def _confine_fsdp(training: Training) -> None:
@@ -257,6 +308,19 @@ def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
 
 def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
     return len(set(map(training.collectives.network.site_of, ranks))) > 1
+
+
+def _is_cross_site(training: Training, group: object) -> bool:
+    return isinstance(group, dist.ProcessGroup) and _spans_sites(
+        training, dist.get_process_group_ranks(group)
+    )
+
+
+def _refuse_uneven_inputs() -> NoReturn:
+    raise ConfigError(
+        "join() is not supported with uneven inputs. Give all ranks the same number of steps, as "
+        "DistributedSampler does"
+    )
 
 
 def _refuse_sharding(name: str) -> NoReturn:

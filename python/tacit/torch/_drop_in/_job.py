@@ -4,7 +4,7 @@ import re
 import socket
 from collections.abc import Callable
 
-from ..._errors import ConfigError, Error, PeerLostError, TimeoutError
+from ..._errors import Error, PeerLostError, TimeoutError
 from ..._session import Session
 from .._sites._job import Progress, Result, Script, StepJob
 from .._sites._model import SiteModel
@@ -88,7 +88,5 @@ class FixedJob(StepJob):
 def _in_terms_of_launch(error: Error) -> str:
     message = re.sub(r"\brank(s? \d)", r"site\1", str(error))
     if isinstance(error, TimeoutError):
-        message += ". The limit is the timeout of init_process_group"
-    if isinstance(error, ConfigError):
-        message = message.replace("pass steps=...", "pass --steps before the script")
+        message += ". The limit is the timeout of DDP's process group"
     return message

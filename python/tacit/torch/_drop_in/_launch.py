@@ -16,22 +16,24 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
-from ..._errors import ConfigError, Error
+from ..._errors import ConfigError, Error, PeerLostError
 from ..._ffi._tunnel import Tunnel
 from .._device._group import serve_store
 from ._gateway import describe
 from ._rendezvous import keep_trying
+from ._script import Script
 from ._settings import (
     DEFAULT_PORT,
+    INVITATION_VARIABLE,
     LOOPBACK,
     Invitation,
     Node,
     Settings,
     add_arguments,
-    check_script,
     given_settings,
 )
 from ._torchrun import avoid_libuv
+from ._watch import announce_stop, watch_first_node
 
 _PER_NODE = ("nproc_per_node", "max_restarts")
 # Replaces torchrun's help, whose defaults and elastic jobs do not apply.
@@ -75,7 +77,9 @@ def _parse_arguments() -> argparse.Namespace:
     add_arguments(parser).add_argument(
         "--join",
         metavar="INVITATION",
-        help="join the job of another machine; a file keeps the invitation out of the process list",
+        default=os.environ.pop(INVITATION_VARIABLE, None),
+        help="join the job of another machine, with its invitation or a file that contains it "
+        f"(default: ${INVITATION_VARIABLE})",
     )
     for name in ("nnodes", "node_rank", "master_addr", "master_port", *_PER_NODE):
         if f"PET_{name.upper()}" not in os.environ:
@@ -86,25 +90,55 @@ def _parse_arguments() -> argparse.Namespace:
 def _launch(arguments: argparse.Namespace) -> None:
     if arguments.no_python or arguments.run_path:
         raise ConfigError("--no-python and --run-path are not supported; pass the Python script")
-    check_script(arguments.training_script, arguments.module)
+    given = Script(arguments.training_script, arguments.module, arguments.training_script_args)
+    script = given.located()
+    arguments.training_script = script.name
     if arguments.nnodes is not None:
         arguments.nnodes = _fixed_count(arguments.nnodes)
     if not arguments.join and arguments.nnodes in (None, 1):
         settings = Settings(1)._replace(**given_settings(arguments))
         _print("without --nnodes or --join, this is an ordinary DDP job on one machine")
         return _run_agent(arguments, settings)
-    command = ["-m"] if arguments.module else []
-    command += [arguments.training_script, *arguments.training_script_args]
     node = _find_job(arguments)
     is_arranged = arguments.master_addr and arguments.node_rank == 0  # by a script or a scheduler
     if node.rank == 0 and (node.invitation.secret or not is_arranged):
-        line = shlex.join(["tacit", "launch", "--join", str(node.invitation), *command])
-        _print(f"the job needs {node.settings.nnodes} machines. On each other one, run:\n  {line}")
+        _invite(node, given)
     node.export()
     arguments.module = True
     arguments.training_script = "tacit.run"
-    arguments.training_script_args = command
-    _run_agent(arguments, node.settings)
+    arguments.training_script_args = script.command()
+    (_run_first_node if node.rank == 0 else _run_other_node)(arguments, node)
+
+
+def _invite(node: Node, script: Script) -> None:
+    """Print a command without the secret in its arguments, which all local users could read."""
+    words = script.command()
+    if script.arguments[:1] != ["--"]:
+        words.remove("--")
+    invitation = shlex.quote(str(node.invitation))
+    _print(
+        f"the job needs {node.settings.nnodes} machines. On each other one, run:\n"
+        f"  {INVITATION_VARIABLE}={invitation} tacit launch {shlex.join(words)}\n"
+        f"The option --join {invitation} does the same, but other users can read it at the start."
+    )
+
+
+def _run_first_node(arguments: argparse.Namespace, node: Node) -> None:
+    try:
+        _run_agent(arguments, node.settings)
+    except BaseException:
+        announce_stop(node)
+        raise
+
+
+def _run_other_node(arguments: argparse.Namespace, node: Node) -> None:
+    has_stopped = watch_first_node(node)
+    try:
+        _run_agent(arguments, node.settings)
+    except SignalException:
+        if has_stopped.is_set():
+            raise PeerLostError("the first machine has stopped the job") from None
+        raise
 
 
 def _fixed_count(nnodes: str) -> int:
@@ -148,7 +182,9 @@ def _find_first_node(arguments: argparse.Namespace) -> tuple[Invitation, int | N
     rank = arguments.node_rank
     if arguments.join:
         if rank == 0:
-            raise ConfigError("the machine with --node-rank 0 starts the job; omit its --join")
+            raise ConfigError(
+                "the machine with --node-rank 0 starts the job, and needs no invitation"
+            )
         is_file = os.path.exists(arguments.join)
         text = pathlib.Path(arguments.join).read_text() if is_file else arguments.join
         return Invitation.parse(text), rank
@@ -157,7 +193,7 @@ def _find_first_node(arguments: argparse.Namespace) -> tuple[Invitation, int | N
         host, port = parse_rendezvous_endpoint(arguments.rdzv_endpoint, port)
         return Invitation(host, port), 0 if rank is None and _is_own_address(host) else rank
     if rank and not arguments.master_addr:
-        raise ConfigError("pass --join with the invitation that the first machine has printed")
+        raise ConfigError("run the command with the invitation that the first machine has printed")
     return Invitation(arguments.master_addr or _own_address(), port), rank or 0
 
 

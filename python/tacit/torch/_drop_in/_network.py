@@ -7,7 +7,7 @@ import itertools
 import socket
 import threading
 import time
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from ..._errors import Error, PeerLostError, inform
 from ..._ffi._tunnel import Tunnel
@@ -17,13 +17,6 @@ from ._rendezvous import DIAL_S, Rendezvous
 from ._settings import LOOPBACK, Node
 
 _FAILURE_S = 2  # for the cause of a failure to travel through rank 0
-
-
-class Failure(NamedTuple):
-    """Why a job stops."""
-
-    reason: str
-    is_final: bool = False  # the user has interrupted the first node, so no restart can succeed
 
 
 class Network:
@@ -39,7 +32,7 @@ class Network:
         sites: The ranks of each site.
         site: The index of this rank's site.
         restarts: The most that any node has had.
-        failure: The first one that this rank has learned of.
+        failure: The first reason to stop that this rank has learned of.
     """
 
     def __init__(self, node: Node) -> None:
@@ -55,7 +48,7 @@ class Network:
         self.size = len(self._members)
         self.settings = rendezvous.settings
         self.restarts = max(member.restarts for member in self._members)
-        self.failure: Failure | None = None
+        self.failure = ""
         by_node = itertools.groupby(range(self.size), lambda rank: self._members[rank].node)
         self.nodes = [list(ranks) for _, ranks in by_node]
         self._node_of = [index for index, ranks in enumerate(self.nodes) for _ in ranks]
@@ -111,7 +104,7 @@ class Network:
             wait(self._control.values(), timeout_s)
             for channel in self._control.values():
                 if channel.header:
-                    self._raise(Failure(*channel.header))
+                    self._raise(*channel.header)
             for rank, channel in self._control.items():
                 if channel.is_closed and channel.header is None:
                     self._raise(self._loss_of(rank))
@@ -128,14 +121,14 @@ class Network:
         """Send the other ranks the reason for which this one exits."""
         name = self.name(self.rank)
         if isinstance(error, KeyboardInterrupt):
-            own = Failure(f"{name} has been interrupted", is_final=self._node == 0)
+            own = f"{name} has been interrupted"
         else:
             cause = error.__context__ if isinstance(error, SystemExit) else None  # as with Hydra
-            own = Failure(f"{name} has failed: {type(cause or error).__name__}: {cause or error}")
+            own = f"{name} has failed: {type(cause or error).__name__}: {cause or error}"
         self.failure = self.failure or own
         with self._lock:
             for channel in self._control.values():
-                channel.post(self.failure)
+                channel.post([self.failure])
         time.sleep(_FAILURE_S / 4)
 
     def close(self) -> None:
@@ -148,12 +141,12 @@ class Network:
         for channel in self._control.values():
             channel.socket.close()
 
-    def _raise(self, failure: Failure) -> NoReturn:
+    def _raise(self, failure: str) -> NoReturn:
         self.failure = self.failure or failure
-        raise PeerLostError(self.failure.reason) from None
+        raise PeerLostError(self.failure) from None
 
-    def _loss_of(self, rank: int) -> Failure:
-        return Failure(f"{self.name(rank)} has exited, or has been unreachable for two minutes")
+    def _loss_of(self, rank: int) -> str:
+        return f"{self.name(rank)} has exited, or has been unreachable for two minutes"
 
     def _dial(self, node: int, timeout_s: float = REPLY_S) -> socket.socket:
         leader = self._members[self.nodes[node][0]]

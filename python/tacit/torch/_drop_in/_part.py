@@ -2,9 +2,11 @@
 
 import enum
 import math
+from collections.abc import Iterable
 
 import torch
 
+from ..._errors import ConfigError
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import method_flags
 from .._replica import _shards
@@ -15,8 +17,16 @@ from .._sites._job import Script
 from .._sites._model import SiteModel
 from .._sites._options import Options
 from ._collectives import Collectives
-from ._comparison import Comparison
+from ._comparison import Comparison, compare_final_weights
 from ._job import FixedJob
+
+UNSEEN_BACKWARD = (
+    "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
+    "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
+)
+_SAMPLED_TENSORS = 8
+_SAMPLED_ELEMENTS = 128  # of each
+_SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
 
 
 class Stage(enum.Enum):
@@ -58,10 +68,14 @@ class Part:
         self.steps = 0
         self._ranks = ranks
         self._collectives = collectives
-        self._method = method_flags(settings.method)
+        self._method = method_flags(settings.method, settings.steps_per_epoch)
         self._losses: list[torch.Tensor] = []
         self._load = _Load.NOTHING
-        self._trained = self._fingerprint()
+        parameters = list(replica.parameters.values())
+        self._sampled = parameters[:: -math.ceil(len(parameters) / _SAMPLED_TENSORS)]
+        self._initial = self._fingerprint()
+        self._trained = self._initial
+        self._gradients = self._sample_gradients()  # of the latest step
         self._comparison = Comparison(collectives, replica) if ranks.rank == 0 else None
         options = Options(steps_per_epoch=settings.steps_per_epoch)
         script = Script(replica, ranks, settings.method, 1, settings.steps, {"samples": 0}, options)
@@ -90,8 +104,7 @@ class Part:
         self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        if self.stage == Stage.IDLE:
-            return
+        self._gradients = self._sample_gradients()
         self._collectives.clock += 1
         self.replica.follow(optimizer)
         if self.stage == Stage.COMPUTED:
@@ -105,6 +118,29 @@ class Part:
         self._trained = self._fingerprint()
         if self._comparison:
             self._comparison.after_step(self.steps)
+
+    def after_idle_step(self, is_wrapped: bool) -> None:
+        """Accept a step without new gradients, such as an outer optimizer's. Does not communicate.
+
+        If the script has dropped the DDP wrapper, any step is its own business, as with DDP.
+        """
+        new = self._sample_gradients().float()
+        if is_wrapped and new.any():
+            old = self._gradients.to(new)
+            if new @ old <= _SAME_DIRECTION * new.norm() * old.norm():
+                raise ConfigError(UNSEEN_BACKWARD)
+        self._trained = self._fingerprint()
+
+    def finish(self) -> float:
+        """Return how far the sites' final weights are apart, as `compare_final_weights` does."""
+        final = self._fingerprint()
+        if self._load != _Load.NOTHING or final.is_meta or final.shape != self._trained.shape:
+            final = self._trained  # the script has replaced them
+        samples = [self._initial, self._trained, final]
+        distance = compare_final_weights(self._collectives, samples)
+        if self._comparison:
+            self._comparison.finish(distance, self.steps, MethodFlag.LOOKAHEAD in self._method)
+        return distance
 
     def before_load(self) -> None:
         """Note that the script loads weights. Any rank may call this alone."""
@@ -146,8 +182,24 @@ class Part:
         return loss if math.isfinite(loss) else math.inf
 
     def _fingerprint(self) -> torch.Tensor:
-        last = _shards.local(next(reversed(self.replica.parameters.values())))
-        return last.detach().reshape(-1)[:1024].clone()
+        return _join([_first_elements(parameter) for parameter in self._sampled])
+
+    def _sample_gradients(self) -> torch.Tensor:
+        return _join(
+            torch.zeros_like(_first_elements(parameter))
+            if parameter.grad is None or parameter.grad.is_sparse
+            else _first_elements(parameter.grad)
+            for parameter in self._sampled
+        )
 
     def _is_as_trained(self) -> bool:
         return torch.equal(self._fingerprint().to(self._trained), self._trained)
+
+
+def _first_elements(tensor: torch.Tensor) -> torch.Tensor:
+    return _shards.local(tensor).detach().reshape(-1)[:_SAMPLED_ELEMENTS]
+
+
+def _join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    first, *others = tensors
+    return torch.cat([first, *(one.to(first.device) for one in others)])

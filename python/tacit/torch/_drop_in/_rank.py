@@ -1,34 +1,30 @@
 """The entry point of each rank: joins the job, and runs the script in it."""
 
 import argparse
+import atexit
+import contextlib
 import os
-import runpy
-import signal
+import pathlib
+import secrets
 import sys
-from collections.abc import Callable, Sequence
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
 
 from ..._errors import ConfigError, Error, PeerLostError, inform
 from ._arguments import compare_arguments
 from ._collectives import Collectives
 from ._copies import copy_files
 from ._intercept import install
-from ._network import Failure, Network
-from ._settings import (
-    DEFAULT_PORT,
-    Invitation,
-    Node,
-    Settings,
-    add_arguments,
-    add_script_arguments,
-    check_script,
-    given_settings,
-)
+from ._network import Network
+from ._script import Script
+from ._settings import DEFAULT_PORT, Invitation, Node, Settings, add_arguments, given_settings
+from ._startup import sitecustomize as children
 from ._torchrun import avoid_libuv
 from ._training import Training
 
-# Keeps the script's variables until the process exits, as Python does. Freeing DDP right after its
-# last step can deadlock: Gloo's destructor holds the GIL, and joins a thread that still needs it.
-_finished_scripts: list[object] = []
+NEWEST_TESTED_TORCH = 2, 16
 
 
 def main() -> None:
@@ -38,41 +34,25 @@ def main() -> None:
         allow_abbrev=False,
     )
     add_arguments(parser)
-    add_script_arguments(parser)
+    Script.add_arguments(parser)
     arguments = parser.parse_args()
-    launcher = os.getppid()
     try:
-        check_script(arguments.script, arguments.module)
-        launched = Node.inherit()
-        network = Network(launched or _node_of_torchrun(arguments))
+        script = Script.parse(arguments)
+        network = Network(Node.inherit() or _node_of_torchrun(arguments))
     except Error as error:
         sys.exit(f"tacit: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
+
+    def run_to_the_end() -> None:
+        script.run()
+        atexit._run_exitfuncs()  # they may still use the process group
+
     try:
-        run_in_job(network, lambda: run_script(arguments), arguments.arguments)
+        run_in_job(network, run_to_the_end, script.arguments)
     except (PeerLostError, KeyboardInterrupt, SystemExit) as error:  # these need no traceback
-        failure = network.failure or Failure(str(error))
-        print(f"tacit: {failure.reason}", file=sys.stderr, flush=True)
-        if failure.is_final and launched and launched.rank != 0:
-            os.kill(launcher, signal.SIGTERM)
+        print(f"tacit: {network.failure or error}", file=sys.stderr, flush=True)
         sys.exit(error.code if isinstance(error, SystemExit) else 1)
-
-
-def run_script(arguments: argparse.Namespace) -> None:
-    """Run a script as Python would. Return if it exits with 0."""
-    sys.argv = [arguments.script, *arguments.arguments]
-    try:
-        if arguments.module:
-            variables = runpy.run_module(arguments.script, run_name="__main__", alter_sys=True)
-        else:
-            sys.path[0] = os.path.dirname(os.path.realpath(arguments.script))
-            variables = runpy.run_path(os.path.abspath(arguments.script), run_name="__main__")
-        _finished_scripts.append(variables)
-    except SystemExit as error:
-        if error.code not in (None, 0):
-            raise
-        _finished_scripts.append(error)  # its traceback refers to them
 
 
 def run_in_job(
@@ -84,24 +64,45 @@ def run_in_job(
     if network.settings.nodes_per_site == 1:
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         os.environ["NCCL_SOCKET_IFNAME"] = "lo"
-    ranks = network.sites[network.site]
-    if network.rank == ranks[0]:
-        inform(
-            f"this is site {network.site} of {len(network.sites)}, with {len(ranks)} of the job's "
-            f"{network.size} ranks" + (f" (restart {network.restarts})" if network.restarts else "")
-        )
+    if network.rank == network.sites[network.site][0]:
+        _introduce(network)
     training = Training(Collectives(network))
     try:
         training.argument_differences = compare_arguments(training.collectives, arguments)
         copy_files(training.collectives)
         install(training)
-        script()
+        with _refusing_nested_launchers():
+            script()
         training.finish()
     except BaseException as error:
         network.abort(error)
         training.close()
         raise
     network.close()
+
+
+def _introduce(network: Network) -> None:
+    inform(
+        f"this is site {network.site} of {len(network.sites)}, with "
+        f"{len(network.sites[network.site])} of the job's {network.size} ranks"
+        + (f" (restart {network.restarts})" if network.restarts else "")
+    )
+    if tuple(map(int, torch.__version__.split(".")[:2])) > NEWEST_TESTED_TORCH:
+        tested = ".".join(map(str, NEWEST_TESTED_TORCH))
+        inform(f"PyTorch {torch.__version__} is newer than {tested}, the last that has been tested")
+
+
+@contextlib.contextmanager
+def _refusing_nested_launchers() -> Iterator[None]:
+    """Fail if a child has tried to train, even if the script has ignored its exit code."""
+    marker = pathlib.Path(tempfile.gettempdir(), f"tacit-{secrets.token_hex(16)}")
+    try:
+        with children.watch(str(marker)):
+            yield
+    finally:
+        if marker.exists():
+            marker.unlink()
+            raise ConfigError(children.REFUSAL) from None
 
 
 def _node_of_torchrun(arguments: argparse.Namespace) -> Node:

@@ -10,8 +10,7 @@ import torch
 
 from .._replica._masters import optimized_parameters
 from ._intercept import observe_skipped_steps, observe_steps
-from ._rank import run_script
-from ._settings import add_script_arguments
+from ._script import Script
 from ._torchrun import avoid_libuv
 
 
@@ -45,19 +44,21 @@ class _Recorder:
             "times_s": [time_s - self._times_s[0] for time_s in self._times_s],
             "gradient_bytes": sum(self._sizes.values()),
         }
-        path.write_text(json.dumps(record))
+        partial = path.with_suffix(".partial")
+        partial.write_text(json.dumps(record))
+        partial.replace(path)
 
 
 def main() -> None:
     avoid_libuv()
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--directory", type=pathlib.Path)
-    add_script_arguments(parser)
+    Script.add_arguments(parser)
     arguments = parser.parse_args()
     recorder = _Recorder()
     observe_steps(recorder)
     observe_skipped_steps(recorder)
-    run_script(arguments)
+    Script.parse(arguments).run()
     recorder.save(arguments.directory / f"rank{os.environ['RANK']}.json")
 
 

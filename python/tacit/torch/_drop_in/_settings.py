@@ -15,6 +15,7 @@ from ..._session import method_flags
 
 DEFAULT_PORT = 29600
 LOOPBACK = "127.0.0.1"
+INVITATION_VARIABLE = "TACIT_INVITATION"
 _VARIABLE = "TACIT_NODE"
 _INVITATION = re.compile(
     r"(?:(?P<secret>[0-9a-f]{64})@)?(?P<host>[\w.-]+|\[[0-9a-fA-F:.]+\]):(?P<port>\d{1,5})",
@@ -75,8 +76,16 @@ class Settings(NamedTuple):
                 f"--nnodes {self.nnodes} does not form two or more sites of {self.nodes_per_site} "
                 "node each; for a single site, use torchrun alone"
             )
-        if MethodFlag.OPTIMIZER_STATE in method_flags(self.method):
+        try:
+            flags = method_flags(self.method, self.steps_per_epoch)
+        except ConfigError as error:
+            raise ConfigError(str(error).replace("steps_per_epoch", "--steps-per-epoch")) from None
+        if MethodFlag.OPTIMIZER_STATE in flags:
             raise ConfigError("sites do not share their optimizers' state; choose another --method")
+        if MethodFlag.RUN_LENGTH in flags and not self.steps:
+            raise ConfigError(
+                "this method needs the number of optimizer steps; pass --steps before the script"
+            )
 
 
 class Node(NamedTuple):
@@ -88,6 +97,10 @@ class Node(NamedTuple):
     settings: Settings
     port: int
     address: str = ""  # at which the others can reach it; default: that from which it connects
+
+    @property
+    def listening_address(self) -> str:
+        return LOOPBACK if self.invitation.is_loopback else "::"
 
     def export(self) -> None:
         """Pass this to child processes, without showing the secret in the process list."""
@@ -126,17 +139,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> argparse._ArgumentGroup:
     )
     group.add_argument("--mbit", type=float, help="limit each site's bandwidth, in Mbit/s")
     return group
-
-
-def add_script_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-m", "--module", action="store_true", help="the script is a module's name")
-    parser.add_argument("script", help="the training script")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
-
-
-def check_script(script: str, is_module: bool) -> None:
-    if not (is_module or os.path.exists(script)):
-        raise ConfigError(f"the script {script} does not exist")
 
 
 def given_settings(arguments: argparse.Namespace) -> dict[str, Any]:

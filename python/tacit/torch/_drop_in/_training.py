@@ -21,7 +21,8 @@ from .._replica._replica import PartialReplica
 from ._collectives import Collectives, Usage
 from ._comparison import are_close, learning_rates
 from ._copies import copy_weights
-from ._part import Part, Stage
+from ._part import UNSEEN_BACKWARD, Part, Stage
+from ._startup import sitecustomize as children
 
 _MAX_PARTS = 16
 _MAX_PASSES_PER_STEP = 256
@@ -45,6 +46,7 @@ class _Model:
         self._is_armed = False  # DDP will average the next gradients
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
         self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
+        self._has_computed = False
 
     @property
     def is_abandoned(self) -> bool:
@@ -66,7 +68,15 @@ class _Model:
             return False
         self.is_reduced = self._is_armed or self._wrapper is None
         self._is_armed = False
+        self._has_computed = True
         return True
+
+    def has_unseen_gradients(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer has gradients, although no backward pass has been seen."""
+        if self._has_computed or self.is_abandoned or not self.parameters:
+            return False
+        gradients = (p.grad for p in optimized_parameters(optimizer) if id(p) in self.parameters)
+        return any(one.to_dense().any() for one in gradients if one is not None)
 
     def _gradient_versions(self) -> list[object]:
         gradients = (p.grad for p in self.parameters.values())
@@ -147,6 +157,15 @@ class Training:
             model.arm(reducer)
 
     def before_backward(self) -> None:
+        if (
+            self._models
+            and torch.cuda.is_initialized()
+            and torch.cuda.is_current_stream_capturing()
+        ):
+            raise ConfigError(
+                "tacit would not see the replays of a CUDA graph that has a backward pass. Use "
+                'torch.compile(mode="reduce-overhead") instead, or turn the graphs off'
+            )
         for model in self._models.values():
             model.before_backward()
 
@@ -170,8 +189,11 @@ class Training:
             self._unattached_steps += 1
             if not self._models or self._unattached_steps > _MAX_PARTS:
                 raise ConfigError(f"the script has begun to train, but {_NOT_ATTACHED}")
+        if any(model.has_unseen_gradients(optimizer) for model in self._models.values()):
+            raise ConfigError(UNSEEN_BACKWARD)
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage == Stage.IDLE:
+                part.after_idle_step(is_wrapped=part in self._wrapped_parts())
                 continue
             self._compare_options(optimizer)  # it may replace the part's first optimizer
             part.after_step(optimizer)
@@ -199,9 +221,10 @@ class Training:
         self.collectives.run("the end of the script")
         if self._backward_passes and not (self._parts or self.usage.step):
             raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
+        distances = [part.finish() for part in self._parts]
         network = self.collectives.network
         if network.rank == network.sites[network.site][0]:
-            self._summarize()
+            self._summarize(max(distances, default=0))
         self.close()
 
     def close(self) -> None:
@@ -227,6 +250,10 @@ class Training:
         ids = set(map(id, parameters))
         return [part for part in self._parts if part.ids & ids]
 
+    def _wrapped_parts(self) -> list[Part]:
+        models = [model for model in self._models.values() if not model.is_abandoned]
+        return self._parts_of(p for model in models for p in model.parameters.values())
+
     def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
         """Create a part for an optimizer's parameters that have none, once some have gradients."""
         ids = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
@@ -238,6 +265,7 @@ class Training:
                 f"at most {_MAX_PARTS} optimizers are supported; use parameter groups"
             )
         step_s = time.monotonic() - self._step_begin_s
+        children.allow_training()
         models = {key: one for key, one in self._models.items() if ids & one.parameters.keys()}
         ids &= {key for model in models.values() for key in model.parameters}
         replica = PartialReplica(list(models), optimizer, ids)
@@ -262,8 +290,7 @@ class Training:
         """Free the state of models that the script has dropped, as in cross-validation."""
         if self._parts:
             gc.collect()
-            models = [model for model in self._models.values() if not model.is_abandoned]
-            used = self._parts_of(p for model in models for p in model.parameters.values())
+            used = self._wrapped_parts()
             votes = self.collectives.gather("a new model", [one in used for one in self._parts])
             self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
 
@@ -337,10 +364,11 @@ class Training:
         if self.usage.step == 1:
             self._first_step = self._last_step
 
-    def _summarize(self) -> None:
+    def _summarize(self, distance: float) -> None:
         steps = self.usage.step - 1
-        if steps < 0 and self._parts:
-            warn("no optimizer has taken a step, so the sites have not been synchronized")
+        if steps < 0:
+            report = warn if self._parts else inform
+            report("no optimizer has taken a step, so the sites have not been synchronized")
         if steps <= 0:
             return
         elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
@@ -348,7 +376,8 @@ class Training:
         inform(
             f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which this site waited "
             f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.1f} "
-            "collective calls per step" + (f". The last plan: {plans}" if plans else "")
+            f"collective calls per step. The sites' final weights differ by {distance:.1%} of the "
+            "distance that training has covered" + (f". The last plan: {plans}" if plans else "")
         )
 
 

@@ -1,11 +1,13 @@
 """`tacit trial`: runs a script on this machine with DDP and with tacit, and compares the two."""
 
 import argparse
+import contextlib
 import importlib.util
 import json
 import math
 import os
 import pathlib
+import re
 import secrets
 import signal
 import socket
@@ -17,10 +19,13 @@ from typing import NamedTuple
 
 from ..._errors import ConfigError, Error, inform, warn
 from .._device import _streams
-from ._settings import LOOPBACK, Settings, add_script_arguments, check_script
+from ._script import Script
+from ._settings import INVITATION_VARIABLE, LOOPBACK, Settings
 
 _WINDOWS = 10  # the final loss is the mean over the last one
 _SHOWN_LINES = 30
+_EXIT_S = 60  # for a script to exit after its end
+_STOP_S = 10  # for a launcher to stop its ranks
 _VISIBLE_DEVICES = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}
 _RESUME_HINT = (
     "If a run has resumed from a checkpoint, remove that, and put {run} in the script's output path"
@@ -33,46 +38,78 @@ class _Run(NamedTuple):
     gradient_bytes: int
 
 
+class _Node(NamedTuple):
+    """The launcher of an emulated machine."""
+
+    process: subprocess.Popen[bytes]
+    log: pathlib.Path
+    records: list[pathlib.Path]  # that its ranks save at the end of the script
+
+    @property
+    def has_finished(self) -> bool:
+        return all(path.exists() for path in self.records)
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a signal has ended a rank, as when Gloo aborts at the interpreter's exit."""
+        return bool(re.search(r"tacit: local rank \d+ has exited with -", self.output()))
+
+    def output(self) -> str:
+        return self.log.read_text(errors="replace")
+
+
 def main() -> None:
     arguments = _parse_arguments()
-    chart = arguments.output / "loss.svg"
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes stop too
+    runs: dict[str, _Run] = {}
     try:
         _check(arguments)
-        chart.unlink(missing_ok=True)  # of an earlier trial
-        tacit = _train("tacit", arguments)  # first, since it may refuse the script
-        ddp = _train("ddp", arguments)
-        _check_comparable(ddp, tacit)
+        (arguments.output / "loss.svg").unlink(missing_ok=True)  # of an earlier trial
+        runs["tacit"] = _train("tacit", arguments)  # first, since it may refuse the script
+        begin_s = time.monotonic()
+        runs["ddp"] = _train("ddp", arguments)
+        _check_comparable(runs["ddp"], runs["tacit"])
+        # A script that is written for several machines may wait for the others forever.
+        limit_s = 2 * arguments.nnodes * (time.monotonic() - begin_s) + _EXIT_S
+        try:
+            runs["one"] = _train("one", arguments, limit_s)
+        except Error as error:
+            warn(f"the script cannot be compared with one machine: {error}")
     except Error as error:
         sys.exit(f"tacit: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
+    finally:
+        if runs:
+            _report(runs, arguments)
+
+
+def _report(runs: dict[str, _Run], arguments: argparse.Namespace) -> None:
     link = f"{arguments.mbit:g} Mbit/s"
-    runs = {
-        "DDP, unlimited link": ddp,
-        f"tacit, {link}": tacit,
-        f"DDP, {link} (estimate)": _on_link(ddp, arguments),
-        "one machine (estimate)": ddp._replace(times_s=[arguments.nnodes * s for s in ddp.times_s]),
-    }
+    names = {"ddp": "DDP, unlimited link", "tacit": f"tacit, {link}", "one": "one machine"}
+    rows = {name: runs[key] for key, name in names.items() if key in runs}
+    if "ddp" in runs:
+        rows[f"DDP, {link} (estimate)"] = _on_link(runs["ddp"], arguments)
     print(f"\n{'':<32}{'steps':>8}{'training loss':>15}{'seconds':>10}")
-    for name, run in runs.items():
+    for name, run in rows.items():
         print(f"{name:<32}{len(run.losses):>8}{run.losses[-1]:>15.4g}{run.times_s[-1]:>10.1f}")
     print(
-        "\nThe loss is the mean over the ranks and the last tenth of the steps. The first two rows"
-        "\nare measured, without latency and from the end of the first step, so without any copy"
-        "\nof the initial weights. The third adds DDP's transfers to its steps. The last multiplies"
-        "\nDDP's time by the machines, which is too much if the script often evaluates or saves."
+        "\nThe loss is the mean over the ranks and the last tenth of the steps. Times are measured"
+        "\nwithout latency and from the end of the first step, so without any copy of the initial"
+        "\nweights. One machine has the same arguments, and so usually a smaller global batch."
+        "\nThe estimate adds DDP's transfers to its steps.",
+        flush=True,
     )
     if _can_draw():
-        _draw(runs, chart)
-        print(f"Chart: {chart}")
+        _draw(rows, arguments.output / "loss.svg")
+        print(f"Chart: {arguments.output / 'loss.svg'}", flush=True)
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "tacit trial",
-        description="Run a DDP script on this machine with DDP and with tacit, and compare the "
-        "two. In the script's arguments, {run} stands for ddp or tacit.",
+        description="Run a DDP script on this machine with tacit, with DDP and as one machine, and "
+        "compare them. In the script's arguments, {run} stands for tacit, ddp or one.",
         allow_abbrev=False,
     )
     add = parser.add_argument
@@ -81,19 +118,25 @@ def _parse_arguments() -> argparse.Namespace:
     add("--nproc-per-node", type=int, default=1, help="ranks of each (default: 1)")
     add("--method", default="auto", help="as for tacit launch (default: auto)")
     add("--steps", type=int, help="total optimizer steps, if the method needs them")
+    add("--steps-per-epoch", type=int, help="if the method needs them")
     add(
         "--output",
         type=pathlib.Path,
         default="trial",
         help="for the logs and the chart, which replace earlier ones (default: trial)",
     )
-    add_script_arguments(parser)
+    Script.add_arguments(parser)
     return parser.parse_args()
 
 
 def _check(arguments: argparse.Namespace) -> None:
-    check_script(arguments.script, arguments.module)
-    Settings(arguments.nnodes, method=arguments.method).check()
+    Script.parse(arguments)
+    Settings(
+        arguments.nnodes,
+        method=arguments.method,
+        steps=arguments.steps,
+        steps_per_epoch=arguments.steps_per_epoch,
+    ).check()
     if not (arguments.mbit > 0 and arguments.nproc_per_node > 0):
         raise ConfigError("--mbit and --nproc-per-node must be positive")
     if not _can_draw():
@@ -119,44 +162,55 @@ def _check_comparable(ddp: _Run, tacit: _Run) -> None:
         )
 
 
-def _train(name: str, arguments: argparse.Namespace) -> _Run:
+def _train(name: str, arguments: argparse.Namespace, limit_s: float = math.inf) -> _Run:
     directory = (arguments.output / name).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     for record in directory.glob("rank*.json"):
         record.unlink()
-    inform(f"training with {name}; the script's output is in {directory}")
-    if name == "ddp":
-        launcher = [f"{__package__}._torchrun"]
-    else:
-        launcher = [f"{__package__}._launch", f"--mbit={arguments.mbit}"]
-        launcher += [f"--method={arguments.method}"]
-        launcher += [f"--steps={arguments.steps}"] if arguments.steps else []
-    with socket.create_server((LOOPBACK, 0)) as probe:
-        port = probe.getsockname()[1]
-    launcher += [f"--nnodes={arguments.nnodes}", f"--nproc-per-node={arguments.nproc_per_node}"]
-    launcher += [f"--master-addr={LOOPBACK}", f"--master-port={port}"]
-    script = ["-m", f"{__package__}._record", f"--directory={directory}"]
-    script += ["-m"] if arguments.module else []
-    script += [arguments.script, *(word.replace("{run}", name) for word in arguments.arguments)]
+    subject = {"tacit": "with tacit", "ddp": "with DDP", "one": "as one machine"}[name]
+    inform(f"training {subject}; the script's output is in {directory}")
+    count = 1 if name == "one" else arguments.nnodes
+    launcher = _launcher(name, count, arguments)
+    script = Script.parse(arguments)
+    script = script._replace(arguments=[word.replace("{run}", name) for word in script.arguments])
+    recorder = Script(
+        f"{__package__}._record", True, [f"--directory={directory}", *script.command()]
+    )
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
-    nodes = {}
+    nodes = []
     try:
-        for node in range(arguments.nnodes):
-            path = directory / f"node{node}.log"
+        for index in range(count):
+            path = directory / f"node{index}.log"
             with path.open("w") as log:
-                nodes[path] = subprocess.Popen(
-                    [sys.executable, "-m", *launcher, f"--node-rank={node}", *script],
-                    env=_environment(node, arguments),
+                process = subprocess.Popen(
+                    [*launcher, f"--node-rank={index}", *recorder.command()],
+                    env=_environment(index, arguments),
+                    stdin=subprocess.DEVNULL,  # nobody would see a prompt
                     stdout=log,
                     stderr=log,
                 )
-        _wait(nodes)
+            ranks = range(index * arguments.nproc_per_node, (index + 1) * arguments.nproc_per_node)
+            nodes.append(_Node(process, path, [directory / f"rank{rank}.json" for rank in ranks]))
+        _wait(nodes, limit_s, checks_end=name == "tacit")
     finally:
-        for process in nodes.values():
-            process.terminate()
-        for process in nodes.values():
-            process.wait()
-    return _read(directory, arguments.nnodes * arguments.nproc_per_node)
+        _stop([node.process for node in nodes])
+    _, _, messages = nodes[0].output().partition("this is site 0")
+    for line in messages.splitlines():
+        if "tacit: " in line:
+            inform(line.rpartition("tacit: ")[2])
+    return _read([path for node in nodes for path in node.records])
+
+
+def _launcher(name: str, nnodes: int, arguments: argparse.Namespace) -> list[str]:
+    with socket.create_server((LOOPBACK, 0)) as probe:
+        options = {"master_addr": LOOPBACK, "master_port": probe.getsockname()[1]}
+    options |= {"nnodes": nnodes, "nproc_per_node": arguments.nproc_per_node}
+    if name == "tacit":
+        for key in ("mbit", "method", "steps", "steps_per_epoch"):
+            options[key] = getattr(arguments, key)
+    module = f"{__package__}._{'launch' if name == 'tacit' else 'torchrun'}"
+    flags = (f"--{key.replace('_', '-')}={value}" for key, value in options.items() if value)
+    return [sys.executable, "-m", module, *flags]
 
 
 def _environment(node: int, arguments: argparse.Namespace) -> dict[str, str]:
@@ -164,6 +218,7 @@ def _environment(node: int, arguments: argparse.Namespace) -> dict[str, str]:
     ranks = arguments.nproc_per_node
     threads = max(1, len(os.sched_getaffinity(0)) // (arguments.nnodes * ranks))
     variables = {"OMP_NUM_THREADS": str(threads), **os.environ}
+    variables.pop(INVITATION_VARIABLE, None)
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
     if name := _VISIBLE_DEVICES.get(_streams.default_device().type):
         gpus = variables.get(name, ",".join(map(str, range(_count_gpus())))).split(",")
@@ -176,22 +231,53 @@ def _count_gpus() -> int:
     return 0 if device.type == "cpu" else int(_streams.module_of(device).device_count())
 
 
-def _wait(nodes: dict[pathlib.Path, subprocess.Popen[bytes]]) -> None:
-    """Wait for all nodes, and repeat tacit's messages. Raise Error as soon as one fails."""
-    while any(process.poll() != 0 for process in nodes.values()):
-        for path, process in nodes.items():
-            if process.poll():
-                lines = path.read_text(errors="replace").splitlines()[-_SHOWN_LINES:]
-                raise Error("\n".join([f"the run has failed. {path} ends with:", *lines]))
+def _wait(nodes: list[_Node], limit_s: float, checks_end: bool) -> None:
+    """Wait until the script has ended on all nodes. Raise Error as soon as it fails on one.
+
+    A failure after its end only matters with `checks_end`, because tacit compares the weights then.
+    """
+    deadline_s = time.monotonic() + limit_s
+    while any(node.process.poll() != 0 for node in nodes):
+        failed = [node for node in nodes if node.process.poll()]
+        for node in failed:
+            if not node.has_finished or (checks_end and not node.has_crashed):
+                lines = node.output().splitlines()[-_SHOWN_LINES:]
+                raise Error("\n".join([f"the run has failed. {node.log} ends with:", *lines]))
+        is_late = time.monotonic() > deadline_s
+        if all(node.has_finished for node in nodes):
+            deadline_s = min(deadline_s, time.monotonic() + _EXIT_S)
+            if failed or is_late:
+                log = (failed or nodes)[0].log
+                return warn(f"the script has finished, but has not exited cleanly; see {log}")
+        elif is_late:
+            raise Error(f"the run has not finished in time; see {nodes[0].log}")
         time.sleep(0.1)
-    _, _, messages = next(iter(nodes)).read_text(errors="replace").partition("this is site 0")
-    for line in messages.splitlines():
-        if "tacit: " in line:
-            inform(line.rpartition("tacit: ")[2])
 
 
-def _read(directory: pathlib.Path, ranks: int) -> _Run:
-    paths = [directory / f"rank{rank}.json" for rank in range(ranks)]
+def _stop(launchers: list[subprocess.Popen[bytes]]) -> None:
+    """Stop the launchers that still run. Kill those that ignore it, and their descendants."""
+    for launcher in launchers:
+        launcher.terminate()
+    deadline_s = time.monotonic() + _STOP_S
+    for launcher in launchers:
+        try:
+            launcher.wait(deadline_s - time.monotonic())
+        except subprocess.TimeoutExpired:
+            for pid in _process_tree(launcher.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            launcher.wait()
+
+
+def _process_tree(pid: int) -> list[int]:
+    children: list[str] = []
+    with contextlib.suppress(OSError):  # it has exited
+        for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
+            children += path.read_text().split()
+    return [pid, *(one for child in children for one in _process_tree(int(child)))]
+
+
+def _read(paths: list[pathlib.Path]) -> _Run:
     if not all(path.exists() for path in paths):
         raise ConfigError("the script's losses were not saved; it must not end with os._exit()")
     records = [json.loads(path.read_text()) for path in paths]
@@ -224,12 +310,12 @@ def _draw(runs: dict[str, _Run], path: pathlib.Path) -> None:
     by_step, by_time = figure.subplots(1, 2, sharey=True)
     for name, run in runs.items():
         is_measured = "estimate" not in name
-        by_time.plot(run.times_s, run.losses, "-" if is_measured else "--", label=name)
+        (line,) = by_time.plot(run.times_s, run.losses, "-" if is_measured else "--", label=name)
         if is_measured:
-            by_step.plot(run.losses)
+            by_step.plot(run.losses, color=line.get_color())
     by_step.set(xlabel="Step", ylabel="Training loss, moving average")
-    second_longest_s = sorted(run.times_s[-1] for run in runs.values())[-2]
-    by_time.set(xlabel="Seconds", xlim=(0, 1.1 * second_longest_s))
+    longest_s = max(run.times_s[-1] for name, run in runs.items() if "estimate" not in name)
+    by_time.set(xlabel="Seconds", xlim=(0, 1.1 * longest_s))
     by_time.legend()
     figure.savefig(path)
 

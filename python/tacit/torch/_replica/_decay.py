@@ -103,7 +103,7 @@ class WeightDecay:
             return _Law()
 
     def _after_rounding(self, fraction: float, weight: torch.Tensor) -> float:
-        """Return 0 if the decay may have been rounded away. Allowing for it would then add growth."""
+        """Return 0 if the decay may have been rounded away. Allowing for it would add growth."""
         if weight.element_size() < 4 and 0 < fraction < torch.finfo(weight.dtype).eps:
             subject = f"how much of the weight decay survives rounding to {weight.dtype}"
             self._warn(subject, "float32 weights with autocast")

@@ -1,4 +1,4 @@
-"""Compares `auto` with DDP on workloads that it has not been tuned on.
+"""Compares `auto` with DDP on workloads that it has not been tuned on, apart from `long`.
 
 Real sites divide a fixed batch over links with R = 30. The result is the share that they close of
 the gap between DDP with half of the steps and DDP with all of them.
@@ -90,6 +90,19 @@ def print_comparison(studies, site_counts):
     )
 
 
+def print_norms(study, site_counts):
+    ddp = study.ddp()["norms"]
+    by_sites = [study.auto(sites)["norms"] for sites in site_counts]
+    print_table(
+        ["Final norm", "DDP", *(f"{sites} sites" for sites in site_counts)],
+        [
+            [f"`{name}`", f"{norm:.1f}"]
+            + [f"{norms[name]:.1f} ({norms[name] / norm:.2f})" for norms in by_sites]
+            for name, norm in ddp.items()
+        ],
+    )
+
+
 def main():
     parser = argparse.ArgumentParser("scripts/bench validation", description=__doc__)
     parser.add_argument(
@@ -102,6 +115,9 @@ def main():
         default=SITES,
         help="numbers of sites; without any, shows the gaps of DDP (default: 2 4 8)",
     )
+    parser.add_argument(
+        "--norms", action="store_true", help="show each tensor's final norm, and its ratio to DDP's"
+    )
     arguments, cache = parse_with_cache(parser, "validation")
     names = arguments.names or list(WORKLOADS)
     if unknown := set(names) - set(WORKLOADS):
@@ -112,7 +128,10 @@ def main():
             os.environ["PRETRAINED"] = download(PRETRAINED)
 
     studies = [Study(name, cache) for name in names]
-    if arguments.sites:
+    if arguments.norms:
+        for study in studies:
+            print_norms(study, arguments.sites)
+    elif arguments.sites:
         print_comparison(studies, arguments.sites)
     else:
         print_calibration(studies)

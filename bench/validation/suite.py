@@ -1,6 +1,7 @@
 """The settings of the validation suite.
 
-They are chosen from synchronous runs alone. Do not tune `auto` on these workloads.
+They are chosen from synchronous runs alone. Do not tune `auto` on these workloads. `long` is the
+exception: the handling of weight decay was developed on it.
 """
 
 from typing import NamedTuple

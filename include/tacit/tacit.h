@@ -257,6 +257,10 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
  * evaluates between them. Optional. Returns a tacit_status. */
 int tacit_set_step_time(tacit_session* session, double seconds);
 
+/* Replaces timeout_s for the following rounds, until the membership changes. Optional. Returns a
+ * tacit_status. */
+int tacit_set_timeout(tacit_session* session, double seconds);
+
 /* Replaces the learning rate of the step that has begun, for a caller that chooses it only after the
  * gradients have been averaged. Optional. Returns a tacit_status. */
 int tacit_set_lr(tacit_session* session, double lr);

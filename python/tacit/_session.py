@@ -397,6 +397,9 @@ class Session:
     def _describe_batch(self, batch: _native.Batch) -> None:
         self._call(library.tacit_describe_batch, ctypes.byref(batch))
 
+    def _set_timeout(self, seconds: float) -> None:
+        check(library.tacit_set_timeout(self._handle, seconds))
+
     def _set_step_time(self, seconds: float) -> None:
         check(library.tacit_set_step_time(self._handle, seconds))
 

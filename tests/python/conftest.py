@@ -14,8 +14,8 @@ os.environ.setdefault("TACIT_PROGRAM", str(ROOT / "build/ci/tacit"))
 os.environ.setdefault("TACIT_LIBRARY", str(ROOT / "build/ci/src/libtacit_c.so"))
 sys.path[:0] = os.environ.setdefault("PYTHONPATH", str(ROOT / "python")).split(os.pathsep)
 
-os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
 if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/usr/lib/"):
+    os.environ.setdefault("USE_LIBUV", "0")  # Debian 13's PyTorch is built without libuv
     # And its oneDNN computes wrong convolution gradients on some CPUs.
     os.environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX")
 

@@ -204,6 +204,10 @@ class TestDropIn:
         # No group is within a site, because NCCL lacks the bitwise reductions.
         assert drop_in.run(script, (1, 2, 2), device=device, count=40) == expected
 
+    @pytest.mark.full
+    def test_groups_inherit_the_device_and_can_be_split(self, device):
+        drop_in_collectives_test.check_bound_groups(device)
+
 
 def self_test(device):
     sys.argv[1:] = ["--device", str(devices.select(device)), "--parameters", "1000"]

@@ -23,7 +23,6 @@ from tacit.torch._drop_in._channel import Channel, wait
 from tacit.torch._drop_in._gateway import Gateway, describe
 from tacit.torch._drop_in._settings import Invitation, Node, Settings
 
-CPU_0 = torch.device("cpu", 0)
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
 SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]
 OPERATIONS = [
@@ -139,11 +138,16 @@ def other_calls():
     work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
     work.wait(*[datetime.timedelta(seconds=60)] * (torch.__version__ >= "2.7"))
     dist.monitored_barrier(group)
+    tensors += [torch.tensor([1.0 + rank]) for _ in range(5)]
+    group.broadcast(tensors[2], 1).wait()
+    group.allreduce(tensors[3], op=dist.ReduceOp.MAX).wait()
+    group.allgather(tensors[4:], torch.tensor([2.0 * rank])).wait()
     tensors += [gradient, uneven, *work.get_future().wait()]
     tensors += [functional.all_reduce(values.detach(), "sum", group) + 0]
     return [
         [tensor.tolist() for tensor in tensors],
         group._get_backend(torch.device("cpu")).size(),
+        group._get_backend(torch.device("cpu")).options._timeout.total_seconds(),
         work.is_completed(),
         dist.get_backend_config(),
     ]
@@ -160,35 +164,43 @@ def test_the_rest_of_a_group_behaves_like_gloo():
 
 def split_bound_group():
     dist.destroy_process_group()
-    dist.init_process_group("gloo", **new_store(), device_id=CPU_0)
-    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    device = torch.device(devices.current.type, devices.current.index or 0)
+    dist.init_process_group(devices.backend(device), **new_store(), device_id=device)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
     groups = [dist.split_group(split_ranks=one) for one in ([[0, 1], [2, 3]], [[0, 2], [1, 3]])]
-    sums = [torch.tensor(dist.get_rank()) for _ in groups]
+    sums = [torch.tensor(dist.get_rank()).to(device) for _ in groups]
     for total, group in zip(sums, groups):
         dist.all_reduce(total, group=group)
-    devices = {str(one.bound_device_id) for one in (dist.group.WORLD, model.process_group, *groups)}
-    return list(map(int, sums)), list(devices)
+    for group in (dist.group.WORLD, model.process_group, *groups):
+        assert group.bound_device_id == device
+    return list(map(int, sums))
 
 
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="device_id must be a GPU")
+def check_bound_groups(device):
+    assert drop_in.run(split_bound_group, (2, 2), device=device) == [[1, 2], [1, 4], [5, 2], [5, 4]]
+
+
+@pytest.mark.skipif(torch.__version__ < "2.15", reason="device_id must be an accelerator")
 def test_groups_inherit_the_device_and_can_be_split():
-    sums, devices = zip(*drop_in.run(split_bound_group, (2, 2)))
-    assert sums == ([1, 2], [1, 4], [5, 2], [5, 4])
-    assert devices == 4 * (["cpu:0"],)
+    check_bound_groups("cpu")
 
 
 def wait_with_own_timeout(case):
     """Wait for longer than the default group allows."""
     dist.destroy_process_group()
-    dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
+    dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=4))
     hours = datetime.timedelta(hours=2)
     patient = dist.new_group(timeout=hours)
     model = torch.nn.Linear(1, 1)
     if case == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(model, process_group=patient)
+    elif case == "extended":
+        model = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for step in range(3):
-        time.sleep(3 * (dist.get_rank() == 0 and step == 1))
+        if case == "extended" and step == 1:
+            dist.distributed_c10d._set_pg_timeout(hours)
+        time.sleep(5 * (dist.get_rank() == 0 and step == 1))
         if case == "group":
             dist.barrier(patient)
         elif case == "call":
@@ -198,9 +210,9 @@ def wait_with_own_timeout(case):
             optimizer.step()
 
 
-@pytest.mark.parametrize("case", ["group", "call", "ddp"])
+@pytest.mark.parametrize("case", ["group", "call", "ddp", "extended"])
 def test_a_wait_has_the_timeout_of_its_group_or_call(case):
-    drop_in.run(wait_with_own_timeout, settings={"method": "parallel"}, case=case)
+    drop_in.run(wait_with_own_timeout, (2, 1), {"method": "parallel"}, case=case)
 
 
 def disagree(case):

@@ -111,11 +111,12 @@ def test_share_replaces_only_the_files_of_the_first_machine():
 
 
 def shared_links():
-    links = {name: os.readlink(f"out/{name}") for name in ("latest", "best")}
-    return links, [pathlib.Path("out", name, "weights").read_text() for name in ("latest", "data")]
+    files = (path / "weights" for path in pathlib.Path("out").iterdir())
+    weights = {file.parent.name: file.read_text() for file in files if file.exists()}
+    return os.readlink("out/latest"), weights
 
 
-def share_links():
+def share_links(path):
     rank = os.environ["RANK"]
     out = pathlib.Path(rank, "out").absolute()
     (out / "step1").mkdir(parents=True)
@@ -128,12 +129,19 @@ def share_links():
         (out / "data/cycle").symlink_to(".")
     (out / "latest").symlink_to("step2" if rank == "0" else "step1")
     os.chdir(rank)
-    return drop_in.run_rank("drop_in_launch_test.shared_links", (1, 1), {"share": ["out"]}, {})
+    return drop_in.run_rank("drop_in_launch_test.shared_links", (1, 1), {"share": [path]}, {})
 
 
-def test_share_copies_links_to_directories():
-    _, second = job.run("drop_in_launch_test.share_links", 2)
-    assert second["result"] == [{"latest": "step2", "best": "step2"}, ["step2", "outside"]]
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("out", {"best": "step2", "data": "outside", "latest": "step2", "step2": "step2"}),
+        ("out/latest", {"latest": "step2", "step2": "step2"}),
+    ],
+)
+def test_share_copies_links_to_directories(path, expected):
+    _, second = job.run("drop_in_launch_test.share_links", 2, path=path)
+    assert second["result"] == ["step2", expected]
 
 
 def share_slowly():
@@ -231,8 +239,10 @@ elif __name__ == "__main__":
         "os.system(f'CHILD=1 {sys.executable} -m torch.distributed.run --standalone {__file__}')",
         "torch.multiprocessing.spawn(train)",
         "torch.multiprocessing.start_processes(train, start_method='fork')",
+        "os.system(f'PYTHONPATH= {sys.executable} -c \"import torch\"')",
+        "os.execv(sys.executable, ['python', '-c', ''])",
     ],
-    ids=["torchrun", "spawn", "fork"],
+    ids=["torchrun", "spawn", "fork", "own PYTHONPATH", "exec"],
 )
 def test_a_script_that_starts_its_own_launcher_is_an_error(tmp_path, launch):
     (tmp_path / "sitecustomize.py").write_text(
@@ -242,6 +252,35 @@ def test_a_script_that_starts_its_own_launcher_is_an_error(tmp_path, launch):
     codes, output = run_on_two_machines(tmp_path, NESTED.format(launch), PYTHONPATH=path)
     assert codes == [1, 1]
     assert "ConfigError: the script trains in a child process" in output
+
+
+HELPERS = """
+import dataclasses, multiprocessing, torch
+
+@dataclasses.dataclass
+class Result:
+    weight: float
+
+def fit(model):
+    model(torch.ones(1)).backward()
+    torch.optim.SGD(model.parameters()).step()
+
+def help():
+    fit(model := torch.nn.Linear(1, 1))
+    return Result(model.weight.item())
+
+if __name__ == "__main__":
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        torch.distributed.init_process_group("gloo")
+        fit(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)))
+        assert isinstance(pool.apply_async(help).get(300), Result)
+"""
+
+
+@pytest.mark.full
+def test_a_script_that_trains_may_have_helpers_that_do_so_too(tmp_path):
+    codes, output = run_on_two_machines(tmp_path, HELPERS)
+    assert codes == [0, 0], output
 
 
 def introduce(version):

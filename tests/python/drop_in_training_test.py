@@ -4,6 +4,7 @@ import copy
 import functools
 import gc
 import io
+import threading
 import time
 
 import pytest
@@ -19,6 +20,7 @@ import drop_in
 import papers
 import tacit.torch
 from drop_in import SLOW
+from tacit.torch._device._group import close_gloo_connections
 from tacit.torch._drop_in._part import Stage
 from tacit.torch._drop_in._training import Training
 from training import batch, loss_of, make_model, make_optimizer, values_of
@@ -484,16 +486,32 @@ def hidden_steps(case):
         optimizer.zero_grad()
         gradients = torch.autograd.grad(loss_of(model.module, step), list(model.parameters()))
         for parameter, gradient in zip(model.parameters(), gradients):
-            if case == "update":
+            if case in ("update", "update and load"):
                 parameter.data -= 0.002 * gradient.sign()
             else:
                 parameter.grad = gradient
         optimizer.step()
+    if case == "update and load":
+        model.load_state_dict(model.state_dict())
+
+
+def update_second_model():
+    first, second = (DistributedDataParallel(make_model()) for _ in range(2))
+    train(first, make_optimizer(first), range(17))
+    for step in range(10):
+        loss_of(second, step).backward()
+        second.module[0].bias.data -= second.module[0].bias.grad
+
+
+def test_a_later_model_needs_an_optimizer_too():
+    for rank in drop_in.attempt(update_second_model):
+        assert "without passing them to a torch.optim.Optimizer" in rank["error"]
 
 
 @pytest.mark.parametrize(
     ("case", "message"),
     [
+        ("update and load", "each site has trained alone"),
         ("from the start", "a backward pass that tacit has not seen"),
         ("backward", "a backward pass that tacit has not seen"),
         ("update", "each site has trained alone"),
@@ -508,6 +526,8 @@ def change_after_training(case):
     module = wide_model()
     model = DistributedDataParallel(module)
     optimizer = adam(model.parameters())
+    if case == "convert":
+        optimizer.param_groups[0]["lr"] = 1e-6
     average = copy.deepcopy(module)
     for step in range(30):
         train(model, optimizer, [step])
@@ -520,26 +540,31 @@ def change_after_training(case):
             weight.data.copy_(mean.data)
     elif case == "load":
         module.load_state_dict(wide_model(seed=dist.get_rank()).state_dict())
+    elif case == "convert":
+        module.bfloat16()
     elif case == "unwrapped":
         del model
         gc.collect()
         train(module, optimizer, range(30, 60))
 
 
-@pytest.mark.parametrize("case", ["second step", "average", "load", "unwrapped"])
+@pytest.mark.parametrize("case", ["second step", "average", "load", "convert", "unwrapped"])
 def test_other_changes_of_the_weights_are_allowed(case):
     drop_in.run(change_after_training, settings=SLOW, case=case)
 
 
 def uneven_inputs():
     model = DistributedDataParallel(make_model())
-    with model.join():
-        train(model, make_optimizer(model), range(4 - dist.get_rank() % 2))
+    try:
+        with model.join():
+            train(model, make_optimizer(model), range(4 - dist.get_rank() % 2))
+    finally:  # a real rank would exit, and so end the other's wait
+        threading.Timer(1, close_gloo_connections, [model.process_group]).start()
 
 
 def test_uneven_inputs_are_an_error():
-    for rank in drop_in.attempt(uneven_inputs, (2, 2)):
-        assert "join() is not supported with uneven inputs" in rank["error"]
+    errors = [rank["error"] for rank in drop_in.attempt(uneven_inputs, (2, 2))]
+    assert all("join() is not supported with uneven inputs" in error for error in errors[1::2])
 
 
 def create_galore():

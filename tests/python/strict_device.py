@@ -122,6 +122,8 @@ class _Stream:
     """Completes each transfer and event as late as possible."""
 
     stream_id = 0
+    device_index = 0
+    device_type = 0
 
     def __init__(self):
         self._lock = threading.Lock()
@@ -327,8 +329,14 @@ def _collective(name):
     return method
 
 
-class _Group(dist.ProcessGroup):
+# Before PyTorch 2.15, a backend in Python has to be a whole group.
+_Base = torch._C._distributed_c10d.Backend if torch.__version__ >= "2.15" else dist.ProcessGroup
+
+
+class _Group(_Base):
     """Runs collectives over Gloo."""
+
+    supports_splitting = True  # so that PyTorch passes the script's device_id
 
     def __init__(self, store, rank, size, timeout):
         super().__init__(rank, size)
@@ -363,6 +371,12 @@ class _Group(dist.ProcessGroup):
     @property
     def _device_types(self):
         return [_check_device(None)]
+
+    def _get_backend(self, device):
+        return self
+
+    def eager_connect_single_device(self, device):
+        self.bound_device_id = device
 
     def getBackendName(self):
         return NAME

@@ -1,8 +1,8 @@
 """Tests that `auto` applies an optimizer's decoupled weight decay with the script's strength."""
 
-import math
 import time
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -13,8 +13,16 @@ from tacit.torch._replica._decay import WeightDecay
 from tacit.torch._replica._replica import Replica
 from training import recorded_warnings
 
-STEPS = 150
-DECAYS = {"embedding": 0.5, "matrix": 0.2, "vector": 0}
+DECAYS = {"embedding": 0.2, "matrix": 0.1, "vector": 0}
+# When a plan changes, so does the decay that waits in the residuals. With more ranks than cores, it
+# changes often.
+FIXED_PLAN = """
+schedule = "every(1)"
+global_codec = "sparse(density=0.1)"
+delay = 1
+delay_correction = "lookahead"
+rescale = "adaptive"
+"""
 
 
 class Lion(torch.optim.Optimizer):
@@ -46,6 +54,22 @@ class SignDecay(Lion):
         weights.sub_(lr * strength * weights.sign())
 
 
+class AdaptiveDecay(Lion):
+    def decay(self, weights, lr, strength):
+        group = self.param_groups[0]
+        group["calls"] = group.get("calls", 0) + 1
+        weights.mul_(1 - lr * strength * group["calls"])
+
+
+class TaggedDecay(Lion):
+    def __init__(self, parameters, **options):
+        super().__init__(parameters, **options)
+        self.param_groups[0]["params"][0].multiplier = 3
+
+    def decay(self, weights, lr, strength):
+        weights.mul_(1 - lr * strength * getattr(weights, "multiplier", 1))
+
+
 class Model(nn.Module):
     """The first half of each tensor's last dimension has noisy gradients, and the rest none."""
 
@@ -63,8 +87,8 @@ class Model(nn.Module):
         return sum((one * torch.randn_like(one)).sum() for one in halves)
 
 
-def measure_decay(name):
-    """Return the decay that would explain the final weights without gradients, by tensor."""
+def measure_decay(name, pause_s):
+    """Return the decay that the weights without gradients show, by tensor."""
     torch.manual_seed(dist.get_rank())
     module = Model()
     model = nn.parallel.DistributedDataParallel(module)
@@ -72,27 +96,36 @@ def measure_decay(name):
         {"params": module.get_submodule(key).parameters(), "weight_decay": decay}
         for key, decay in DECAYS.items()
     ]
-    optimizer = {"adamw": torch.optim.AdamW, "lion": Lion}[name](groups, lr=0.04)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS - 50)
-    total_lr = 0
-    for step in range(STEPS):  # the last steps let the sites send what remains
-        optimizer.zero_grad()
-        model().backward()
-        time.sleep(0.02)
-        optimizer.step()
-        total_lr += optimizer.param_groups[0]["lr"]
-        if step < STEPS - 50:
+    optimizer = {"adamw": torch.optim.AdamW, "lion": Lion}[name](groups, lr=0.006)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 10, eta_min=0.002)
+
+    def train(steps):
+        """Return the sum of the learning rates, and the logarithms of the mean weights."""
+        total_lr = 0
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model().backward()
+            time.sleep(pause_s)
+            optimizer.step()
+            total_lr += optimizer.param_groups[0]["lr"]
             scheduler.step()
-    return {
-        key: -math.log(module.get_submodule(key).weight[..., 32:].mean().item()) / total_lr
-        for key in DECAYS
-    }
+        means = (module.get_submodule(key).weight[..., 32:].mean().item() for key in DECAYS)
+        return total_lr, np.log(list(means))
+
+    _, before = train(150)  # until the residuals have filled
+    total_lr, after = train(300)
+    return dict(zip(DECAYS, (before - after) / total_lr))
 
 
-@pytest.mark.parametrize(("sites", "name"), [(2, "adamw"), (8, "adamw"), (2, "lion")])
-def test_the_effective_decay_is_that_of_the_script(sites, name):
-    settings = {"mbit": 2 * (sites - 1)}
-    first, *_ = drop_in.attempt(measure_decay, sites * [1], settings, name=name)
+@pytest.mark.parametrize(
+    ("sites", "name", "method"),
+    [(2, "adamw", "auto"), (8, "adamw", FIXED_PLAN), (2, "lion", FIXED_PLAN)],
+    ids=["auto", "eight sites", "lion"],
+)
+def test_the_effective_decay_is_that_of_the_script(sites, name, method):
+    settings = {"method": method, "mbit": 2 if method == "auto" else 0}
+    pause_s = 0.02 if method == "auto" else 0
+    first, *_ = drop_in.attempt(measure_decay, sites * [1], settings, name=name, pause_s=pause_s)
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
 
 
@@ -135,7 +168,12 @@ def test_a_decay_may_be_independent_of_the_learning_rate():
     assert measured_fraction(FixedDecay) == (pytest.approx(0.1, rel=0.01), [])
 
 
-def test_an_unknown_decay_gets_one_warning():
-    fraction, (message,) = measured_fraction(SignDecay)
+def test_a_decay_may_depend_on_attributes_of_the_parameter():
+    assert measured_fraction(TaggedDecay) == (pytest.approx(3e-3, rel=0.01), [])
+
+
+@pytest.mark.parametrize("kind", [SignDecay, AdaptiveDecay])
+def test_an_unknown_decay_gets_one_warning(kind):
+    fraction, (message,) = measured_fraction(kind)
     assert fraction == 0
-    assert "cannot tell how SignDecay decays the weights" in message
+    assert f"cannot tell how {kind.__name__} decays the weights" in message

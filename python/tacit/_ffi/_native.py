@@ -186,6 +186,7 @@ def _load() -> ctypes.CDLL:
         "exit_barrier": (real,),
         "close": (),
         "set_step_time": (real,),
+        "set_timeout": (real,),
         "set_lr": (real,),
         "set_weight_decay": (pointer, size),
         "describe_batch": (pointer,),

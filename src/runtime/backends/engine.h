@@ -66,6 +66,8 @@ class Engine {
 
   // See CoalescingScope.
   virtual void set_coalescing(bool /*enabled*/) {}
+  // Replaces the time without progress after which a wait fails, if the engine has one.
+  virtual void set_timeout(double /*seconds*/) {}
 
   // Allows later rounds to repeat the steps of earlier ones, as they do after a state has been loaded. All
   // nodes must call it between the same rounds.

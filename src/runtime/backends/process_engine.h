@@ -39,6 +39,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   Request all_reduce(const AllReduceOp& op) override;
 
   void set_coalescing(bool enabled) final { transport_.set_coalescing(enabled); }
+  void set_timeout(double seconds) final { context_.timeout_s = seconds; }
   void rewind() final { rewinds_ = (rewinds_ + 1) % (1 << 14); }
 
   bool sends_copies() const override { return true; }
@@ -86,7 +87,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   void await(int id, const std::atomic<int>& pending);
 
   Transport& transport_;
-  const RankContext context_;
+  RankContext context_;
   Traffic traffic_;
   RoundIds ids_;
 

@@ -460,6 +460,11 @@ int tacit_set_step_time(tacit_session* session, double seconds) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_step_time(seconds); });
 }
 
+int tacit_set_timeout(tacit_session* session, double seconds) {
+  const auto set = [&](ExternalLoop& loop) { loop.set_timeout(seconds); };
+  return with_loop(session, set, TACIT_ERROR_INVALID_ARGUMENT);
+}
+
 int tacit_set_lr(tacit_session* session, double lr) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_lr(lr); });
 }

@@ -61,6 +61,12 @@ void ExternalLoop::set_lr(double lr) {
   run_.progress.set_lr(lr);
 }
 
+void ExternalLoop::set_timeout(double seconds) {
+  run_.throw_if_failed();
+  if (!(seconds > 0)) fail("the timeout must be positive, got {}", seconds);
+  run_.generation().engine.set_timeout(seconds);
+}
+
 void ExternalLoop::set_weight_decays(std::span<const double> decays) {
   const std::size_t tensors = run_.settings.layout.tensors.size();
   if (decays.size() != tensors)

@@ -41,6 +41,8 @@ class ExternalLoop {
   void set_step_time(double seconds) { step_s_ = seconds; }
   // Replaces the learning rate of the step that awaits its update.
   void set_lr(double lr);
+  // See tacit_set_timeout.
+  void set_timeout(double seconds);
   // See tacit_set_weight_decay.
   void set_weight_decays(std::span<const double> decays);
 

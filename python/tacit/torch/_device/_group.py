@@ -20,6 +20,8 @@ from ..._session import Session
 from ._staging import host_bytes
 
 IDLE_TIMEOUT = datetime.timedelta(days=20)  # Gloo counts milliseconds in 32 bits
+# Some builds of PyTorch lack libuv. Since 2.16, TCPStore has no other backend.
+STORE_OPTIONS = {"use_libuv": False} if torch.__version__ < "2.16.dev0" else {}
 _UNUSED_TAGS = range(1 << 20, (1 << 20) + 8)
 
 
@@ -120,5 +122,5 @@ def serve_store(port: int = 0) -> Any:
         wait_for_workers=False,
         multi_tenant=True,  # PyTorch then reuses it for the same port
         master_listen_fd=listener.detach(),
-        use_libuv=False,  # some builds of PyTorch lack it
+        **STORE_OPTIONS,
     )

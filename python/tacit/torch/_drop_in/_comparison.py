@@ -143,6 +143,8 @@ def compare_final_weights(collectives: Collectives, samples: Sequence[torch.Tens
     payload = bytearray(collectives.run("the comparison of the final weights", pack(own)))
     by_site = torch.frombuffer(payload, dtype=torch.float32).view(len(network.sites), 3, -1)
     initial, trained, final = by_site.double().unbind(1)
+    is_rounded = (final - trained).abs() <= torch.finfo(torch.bfloat16).eps * trained.abs()
+    final = torch.where(is_rounded, trained, final)  # the script may have converted the model
     before, now = (float((one - one.mean(0)).norm(dim=1).max()) for one in (trained, final))
     covered = float((final - initial).mean(0).norm())
     if (final != trained).any(1).all() and now > max(2 * before, _UNEXPLAINED * covered):

@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import itertools
 import math
 import os
 import pathlib
@@ -75,9 +76,8 @@ def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> b
     layout = _digest([(one.shape, one.dtype) for one in tensors])
     sums = list(map(checksum, tensors))
     states = collectives.gather("a comparison of the weights", [layout, _digest(sums)], ranks)
-    for rank, (other_layout, _) in zip(ranks, states):
-        if other_layout != layout:
-            raise ConfigError(f"the model of {network.name(rank)} has other shapes or types")
+    if any(other_layout != layout for other_layout, _ in states):
+        raise _different_models(collectives, tensors, ranks)
     if states.count(states[0]) == len(states):
         return False
     by_tensor = zip(*collectives.gather("a comparison of the tensors", sums, ranks))
@@ -93,6 +93,24 @@ def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> b
         meter.add(len(payload))
     transfer("the end of the copy of the weights")  # the sender is ahead by what it has buffered
     return True
+
+
+def _different_models(
+    collectives: Collectives, tensors: Sequence[torch.Tensor], ranks: list[int]
+) -> ConfigError:
+    own = [f"{one.dtype} {list(one.shape)}" for one in tensors]
+    first, *others = collectives.gather("a comparison of the shapes", own, ranks)
+    rank, index, expected, actual = next(
+        (rank, index, *pair)
+        for rank, other in zip(ranks[1:], others)
+        for index, pair in enumerate(itertools.zip_longest(first, other, fillvalue="missing"))
+        if pair[0] != pair[1]
+    )
+    name = collectives.network.name
+    return ConfigError(
+        f"the model of {name(rank)} has other shapes or types: its tensor {index} is {actual}, but "
+        f"that of {name(ranks[0])} is {expected}"
+    )
 
 
 def copy_files(collectives: Collectives) -> None:
@@ -111,7 +129,7 @@ def copy_files(collectives: Collectives) -> None:
 def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int]) -> None:
     rank = collectives.network.rank
     gather = functools.partial(collectives.gather, ranks=leaders, timeout_s=math.inf)
-    entries = list(_walk(root, root.resolve())) if rank == 0 else []
+    entries = list(_describe_tree(root)) if rank == 0 else []
     own = sorted(entry for entry in entries if isinstance(entry, _File))
     if rank == 0 and not own:
         inform(f"--share has nothing to copy yet, because there is no file at {root}")
@@ -129,6 +147,15 @@ def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int])
     if rank > 0:  # last, so that a link never leads to an incomplete checkpoint
         for fields in links:
             _create_link(_Link(*fields), rank)
+
+
+def _describe_tree(root: pathlib.Path) -> Iterator[_File | _Link]:
+    """Keep a link to a sibling, because another node's link may lead to an older checkpoint."""
+    target = root.resolve()
+    if root.is_symlink() and root.is_dir() and target.parent == root.parent.resolve():
+        yield _Link(str(root), target.name)
+        root = root.with_name(target.name)
+    yield from _walk(root, target)
 
 
 def _walk(

@@ -3,6 +3,7 @@
 import datetime
 import functools
 import struct
+import types
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -63,8 +64,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         self._ranks = ranks
         self.timeout_s = timeout.total_seconds()
 
-    def allreduce(self, tensors: list[Tensor] | Tensor, opts: Any = None) -> Any:
-        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         return _finish(tensors, self._reduce("all_reduce", tensors, opts))
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
@@ -180,6 +180,10 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
     def set_timeout(self, timeout: datetime.timedelta) -> None:
         self.timeout_s = timeout.total_seconds()
 
+    @property
+    def options(self) -> Any:
+        return _c10d.Backend.Options(NAME, datetime.timedelta(seconds=self.timeout_s))
+
     def getBackendName(self) -> str:
         return NAME
 
@@ -224,10 +228,11 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
 
 
 class _CrossSiteGroup(CrossSiteBackend):
-    """Adds what a process group has beside its backend, and the names in earlier releases."""
+    """Adds a process group's short signatures and members, and the names in earlier releases."""
 
     _device_types = [torch.device("cpu")]  # for objects and barriers; tensors may be anywhere
     _name = ""
+    _store: Any = None
 
     alltoall_base = CrossSiteBackend.all_to_all_single
     _allgather_base = CrossSiteBackend.all_gather_single
@@ -236,6 +241,22 @@ class _CrossSiteGroup(CrossSiteBackend):
     reduce_scatter_tensor_coalesced = CrossSiteBackend.reduce_scatter_single_coalesced
     _start_coalescing = CrossSiteBackend.start_coalescing
     _end_coalescing = CrossSiteBackend.end_coalescing
+
+    def allreduce(self, tensors: Any, opts: Any = None, op: Any = None) -> Any:
+        return super().allreduce(_listed(tensors), opts if op is None else op)
+
+    def broadcast(self, tensors: Any, opts: Any = 0, root: int | None = None) -> Any:
+        return super().broadcast(_listed(tensors), _rooted(opts if root is None else root))
+
+    def reduce(self, tensors: Any, opts: Any = 0, op: Any = dist.ReduceOp.SUM) -> Any:
+        return super().reduce(_listed(tensors), _rooted(opts, op))
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        outputs = [outputs] if isinstance(inputs, Tensor) else outputs
+        return super().allgather(outputs, _listed(inputs), opts)
+
+    def get_group_store(self) -> Any:
+        return self._store
 
     def _get_backend(self, device: torch.device) -> CrossSiteBackend:
         return self
@@ -272,8 +293,20 @@ def create_backend(
 ) -> CrossSiteBackend:
     """Implement the extended API of `Backend.register_backend`."""
     ranks = options.global_ranks_in_group or list(range(options.group_size))
-    kind = CrossSiteBackend if _IS_BACKEND else _CrossSiteGroup
-    return kind(collectives, usage, ranks, options.timeout)
+    if _IS_BACKEND:
+        return CrossSiteBackend(collectives, usage, ranks, options.timeout)
+    group = _CrossSiteGroup(collectives, usage, ranks, options.timeout)
+    group._store = options.store
+    return group
+
+
+def _listed(tensors: list[Tensor] | Tensor) -> list[Tensor]:
+    return [tensors] if isinstance(tensors, Tensor) else tensors
+
+
+def _rooted(opts: Any, op: Any = None) -> Any:
+    """Return a collective's options, for which the caller may have passed only the root."""
+    return types.SimpleNamespace(rootRank=opts, reduceOp=op) if isinstance(opts, int) else opts
 
 
 def pack(tensors: Sequence[Tensor]) -> bytearray:

@@ -5,9 +5,11 @@ PyTorch has a public hook only for optimizer steps, so other functions are wrapp
 
 import contextlib
 import dataclasses
+import datetime
 import functools
 import importlib
 import inspect
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn, Protocol, cast
 
@@ -42,6 +44,8 @@ def install(training: Training) -> None:
     """Intercept PyTorch for the rest of the process."""
     _route_process_groups(training)
     _confine_ddp(training)
+    _follow_timeouts(training)
+    _refuse_exec()
     _confine_fsdp(training)
     _save_first_site()
     _follow_optimizers(training)
@@ -104,6 +108,7 @@ def _route_process_groups(training: Training) -> None:
         if not ranks:
             ranks = list(range(network.size))
             training.collectives.timeout_s = arguments["timeout"].total_seconds()
+            training.has_begun = True
             children.allow_process_groups()
             if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
                 raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
@@ -180,8 +185,8 @@ def _confine_ddp(training: Training) -> None:
             return
         if dist.get_world_size(group) != dist.get_world_size():
             raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
-        spanning: Any = group or dist.group.WORLD
-        training.collectives.timeout_s = spanning._get_backend(torch.device("cpu")).timeout_s
+        training.group = group
+        training.collectives.timeout_s = _backend_of(group).timeout_s
         original(**arguments | {"process_group": None, "device_mesh": None})
         training.add_wrapper(wrapper)
 
@@ -209,6 +214,38 @@ def _confine_ddp(training: Training) -> None:
         if wrapper.process_group is training.ranks.device_group:
             hook.main_hook = _refuse_uneven_inputs  # on a rank that has run out of data
         return hook
+
+
+def _follow_timeouts(training: Training) -> None:
+    """Apply a new timeout of DDP's group to all that replaces its all-reduce."""
+
+    def set_timeout(original: _Function, timeout: datetime.timedelta, group: Any = None) -> None:
+        world = dist.group.WORLD
+        if not _is_cross_site(training, group or world):
+            original(timeout, group)
+            return
+        _backend_of(group).set_timeout(timeout)
+        if (group or world) is (training.group or world):
+            training.collectives.timeout_s = timeout.total_seconds()
+            for own in training.site_groups():
+                original(timeout, own)
+
+    for module, name in ((dist, "set_timeout"), (_c10d, "set_timeout"), (_c10d, "_set_pg_timeout")):
+        if hasattr(module, name):
+            _wraps(module, name)(set_timeout)
+
+
+def _refuse_exec() -> None:
+    """Keep the script from replacing this process, as with torchrun. The others call these two."""
+    rank_pid = os.getpid()
+
+    def execute(original: _Function, *args: Any, **kwargs: Any) -> None:
+        if os.getpid() == rank_pid:
+            raise ConfigError(children.REFUSAL)
+        original(*args, **kwargs)
+
+    for name in ("execv", "execve"):
+        _wraps(os, name)(execute)
 
 
 def _confine_fsdp(training: Training) -> None:
@@ -308,6 +345,12 @@ def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
 
 def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
     return len(set(map(training.collectives.network.site_of, ranks))) > 1
+
+
+def _backend_of(group: Any) -> _group.CrossSiteBackend:
+    """Return the backend of a group that spans sites. None is the default group."""
+    spanning: Any = group or dist.group.WORLD
+    return cast(_group.CrossSiteBackend, spanning._get_backend(torch.device("cpu")))
 
 
 def _is_cross_site(training: Training, group: object) -> bool:

@@ -54,6 +54,7 @@ class FixedJob(StepJob):
 
     def begin_step(self, step_s: float) -> None:
         self._session._set_step_time(step_s)
+        self._session._set_timeout(self._collectives.timeout_s)  # the script may have changed it
         self._unmeasured_s = 0
 
     def run(self, action: Callable[[], Result]) -> Result:

@@ -100,6 +100,8 @@ def _launch(arguments: argparse.Namespace) -> None:
         _print("without --nnodes or --join, this is an ordinary DDP job on one machine")
         return _run_agent(arguments, settings)
     node = _find_job(arguments)
+    if node.invitation.is_loopback:  # all machines share this one's cores
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
     is_arranged = arguments.master_addr and arguments.node_rank == 0  # by a script or a scheduler
     if node.rank == 0 and (node.invitation.secret or not is_arranged):
         _invite(node, given)
@@ -119,7 +121,7 @@ def _invite(node: Node, script: Script) -> None:
     _print(
         f"the job needs {node.settings.nnodes} machines. On each other one, run:\n"
         f"  {INVITATION_VARIABLE}={invitation} tacit launch {shlex.join(words)}\n"
-        f"The option --join {invitation} does the same, but other users can read it at the start."
+        f"Or pass --join {invitation} as an option, which other users can see for a moment."
     )
 
 
@@ -155,6 +157,10 @@ def _find_job(arguments: argparse.Namespace) -> Node:
     name = f"{socket.gethostname()} {os.getcwd()} {secrets.token_hex(4)}"
     invitation, rank = _find_first_node(arguments)
     given = given_settings(arguments)
+    if arguments.join and arguments.nnodes:
+        _print(
+            f"--join or {INVITATION_VARIABLE} is set, so this machine joins {invitation.address}"
+        )
     if rank == 0:
         settings = Settings(**given)
         settings.check()

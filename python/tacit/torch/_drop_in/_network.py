@@ -125,6 +125,8 @@ class Network:
         else:
             cause = error.__context__ if isinstance(error, SystemExit) else None  # as with Hydra
             own = f"{name} has failed: {type(cause or error).__name__}: {cause or error}"
+        with contextlib.suppress(PeerLostError):  # another rank's failure may have caused this one
+            self.check()
         self.failure = self.failure or own
         with self._lock:
             for channel in self._control.values():

@@ -75,6 +75,7 @@ class Part:
         self._sampled = parameters[:: -math.ceil(len(parameters) / _SAMPLED_TENSORS)]
         self._initial = self._fingerprint()
         self._trained = self._initial
+        self._replaced = self._initial  # by the first load since the latest step
         self._gradients = self._sample_gradients()  # of the latest step
         self._comparison = Comparison(collectives, replica) if ranks.rank == 0 else None
         options = Options(steps_per_epoch=settings.steps_per_epoch)
@@ -125,17 +126,18 @@ class Part:
         If the script has dropped the DDP wrapper, any step is its own business, as with DDP.
         """
         new = self._sample_gradients().float()
-        if is_wrapped and new.any():
-            old = self._gradients.to(new)
-            if new @ old <= _SAME_DIRECTION * new.norm() * old.norm():
-                raise ConfigError(UNSEEN_BACKWARD)
+        if not new.any():
+            return
+        old = self._gradients.to(new)
+        if is_wrapped and new @ old <= _SAME_DIRECTION * new.norm() * old.norm():
+            raise ConfigError(UNSEEN_BACKWARD)
         self._trained = self._fingerprint()
 
     def finish(self) -> float:
         """Return how far the sites' final weights are apart, as `compare_final_weights` does."""
-        final = self._fingerprint()
-        if self._load != _Load.NOTHING or final.is_meta or final.shape != self._trained.shape:
-            final = self._trained  # the script has replaced them
+        final = self._fingerprint() if self._load == _Load.NOTHING else self._replaced
+        if final.is_meta or final.shape != self._trained.shape:
+            final = self._trained  # the script has freed or resized them
         samples = [self._initial, self._trained, final]
         distance = compare_final_weights(self._collectives, samples)
         if self._comparison:
@@ -144,6 +146,8 @@ class Part:
 
     def before_load(self) -> None:
         """Note that the script loads weights. Any rank may call this alone."""
+        if self._load == _Load.NOTHING:
+            self._replaced = self._fingerprint()
         self._load = _Load.TRAINED_WEIGHTS if self._is_as_trained() else _Load.OTHER_WEIGHTS
 
     def was_replaced(self) -> bool:

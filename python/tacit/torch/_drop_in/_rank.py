@@ -25,6 +25,7 @@ from ._torchrun import avoid_libuv
 from ._training import Training
 
 NEWEST_TESTED_TORCH = 2, 16
+_CHILD_WORK_S = 0.5  # less than an import of PyTorch
 
 
 def main() -> None:
@@ -71,7 +72,7 @@ def run_in_job(
         training.argument_differences = compare_arguments(training.collectives, arguments)
         copy_files(training.collectives)
         install(training)
-        with _refusing_nested_launchers():
+        with _refusing_nested_launchers(training):
             script()
         training.finish()
     except BaseException as error:
@@ -93,8 +94,12 @@ def _introduce(network: Network) -> None:
 
 
 @contextlib.contextmanager
-def _refusing_nested_launchers() -> Iterator[None]:
-    """Fail if a child has tried to train, even if the script has ignored its exit code."""
+def _refusing_nested_launchers(training: Training) -> Iterator[None]:
+    """Fail if a child has tried to train, even if the script has ignored its exit code.
+
+    A child with another PYTHONPATH is not stopped, but its work shows afterwards.
+    """
+    before_s = os.times().children_user
     marker = pathlib.Path(tempfile.gettempdir(), f"tacit-{secrets.token_hex(16)}")
     try:
         with children.watch(str(marker)):
@@ -103,6 +108,8 @@ def _refusing_nested_launchers() -> Iterator[None]:
         if marker.exists():
             marker.unlink()
             raise ConfigError(children.REFUSAL) from None
+    if not training.has_begun and os.times().children_user > before_s + _CHILD_WORK_S:
+        raise ConfigError(children.REFUSAL)
 
 
 def _node_of_torchrun(arguments: argparse.Namespace) -> Node:

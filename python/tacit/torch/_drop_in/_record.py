@@ -9,6 +9,7 @@ import time
 import torch
 
 from .._replica._masters import optimized_parameters
+from .._replica._ranks import pause_at_exit
 from ._intercept import observe_skipped_steps, observe_steps
 from ._script import Script
 from ._torchrun import avoid_libuv
@@ -55,6 +56,7 @@ def main() -> None:
     parser.add_argument("--directory", type=pathlib.Path)
     Script.add_arguments(parser)
     arguments = parser.parse_args()
+    pause_at_exit()
     recorder = _Recorder()
     observe_steps(recorder)
     observe_skipped_steps(recorder)

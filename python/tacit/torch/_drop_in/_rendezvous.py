@@ -89,6 +89,8 @@ class Rendezvous:
                 raise PeerLostError(refusal)
 
     def _host(self, gateway: Gateway) -> None:
+        if self._own.restarts:
+            inform("restarting, and waiting for the others. If one has stopped, rerun its command")
         joined: dict[Member, Channel] = {}
         nodes = [self._node.name]
         deadline_s = time.monotonic() + _TIMEOUT_S

@@ -57,6 +57,7 @@ class Script(NamedTuple):
         """
         _kept.append(sys.modules["__main__"])
         main = sys.modules["__main__"] = types.ModuleType("__main__")
+        sys.modules["__mp_main__"] = main  # its name in the children of multiprocessing
         sys.argv = [self.name, *self.arguments]
         try:
             self._execute(main)

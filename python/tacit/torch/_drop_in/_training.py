@@ -46,7 +46,8 @@ class _Model:
         self._is_armed = False  # DDP will average the next gradients
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
         self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
-        self._has_computed = False
+        self.passes = 0  # backward passes that have computed gradients
+        self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
 
     @property
     def is_abandoned(self) -> bool:
@@ -68,12 +69,12 @@ class _Model:
             return False
         self.is_reduced = self._is_armed or self._wrapper is None
         self._is_armed = False
-        self._has_computed = True
+        self.passes += 1
         return True
 
     def has_unseen_gradients(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer has gradients, although no backward pass has been seen."""
-        if self._has_computed or self.is_abandoned or not self.parameters:
+        if self.passes or self.is_abandoned or not self.parameters:
             return False
         gradients = (p.grad for p in optimized_parameters(optimizer) if id(p) in self.parameters)
         return any(one.to_dense().any() for one in gradients if one is not None)
@@ -88,18 +89,21 @@ class Training:
 
     Attributes:
         argument_differences: By rank, a possible cause if it resumes differently than rank 0.
+        group: The process group that the script has last passed to DDP, or None for the default.
+        has_begun: Whether the script has called `init_process_group`.
     """
 
     def __init__(self, collectives: Collectives) -> None:
         self.collectives = collectives
         self.usage = Usage(warns=collectives.network.rank == 0)
         self.argument_differences: dict[int, str] = {}
+        self.group: Any = None
+        self.has_begun = False
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
         self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._parts: list[Part] = []
-        self._unattached: dict[int, int] = {}  # the checksums of parameters with gradients
         self._unattached_steps = 0
         self._backward_passes = 0
         self._loads = 0
@@ -114,6 +118,11 @@ class Training:
         if world not in self._ranks:
             self._ranks[world] = Ranks(self.collectives.network.sites, self.collectives.timeout_s)
         return self._ranks[world]
+
+    def site_groups(self) -> list[Any]:
+        """Return the process groups of `ranks`, if they exist yet."""
+        ranks = self._ranks.get(dist.distributed_c10d._get_default_group())
+        return list(filter(None, (ranks.group, ranks.device_group))) if ranks else []
 
     def add_wrapper(self, wrapper: Any) -> None:
         """Complete the initial broadcast of a DistributedDataParallel that spans only its site."""
@@ -181,8 +190,9 @@ class Training:
         for part in self._parts:
             if part.ids & computed:
                 part.after_backward(loss, is_reduced=bool(part.ids & reduced))
-        if self._backward_passes.bit_count() == 1:  # 1, 2, 4, ...
-            self._check_unattached(models)
+        for model in models:
+            if model.passes.bit_count() == 1:  # 1, 2, 4, ...
+                self._check_unattached(model)
 
     def after_step(self, optimizer: Optimizer) -> None:
         if self._backward_passes and not (self._parts or self.usage.step):
@@ -211,7 +221,8 @@ class Training:
 
     def before_load(self, module: Module) -> None:
         self._loads += 1
-        self._unattached = {}
+        for model in self._models.values():
+            model.unattached = {}
         for part in self._parts_of(module.parameters()):
             part.before_load()
 
@@ -313,7 +324,8 @@ class Training:
                 raise ConfigError(
                     f"{network.name(0)} starts with the learning rates {first_lrs}, but "
                     f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
-                    f"resume from the same state. {cause}"
+                    f"resume from the same state{f'; {difference}' if difference else ''}. "
+                    f"If they resume: {_SHARE_HINT}"
                 )
 
     def _compare_options(self, optimizer: Optimizer) -> None:
@@ -336,22 +348,21 @@ class Training:
         if self._loads and self.ranks.rank == 0:
             warn(
                 "the weights that this site has loaded differ from another site's, so all continue "
-                "from rank 0's. That is harmless unless they resume at different steps. "
+                "from rank 0's. That suits a new run, unless they resume at different steps. "
                 f"{_SHARE_HINT}"
             )
 
-    def _check_unattached(self, models: list[_Model]) -> None:
+    def _check_unattached(self, model: _Model) -> None:
         """Raise ConfigError if parameters change that no optimizer holds, or ever steps."""
-        is_early = self._backward_passes < _MAX_PASSES_PER_STEP
+        is_early = model.passes < _MAX_PASSES_PER_STEP
         attached = {key for part in self._parts if part.steps or is_early for key in part.ids}
-        before = self._unattached
-        self._unattached = {
+        before = model.unattached
+        model.unattached = {
             key: checksum(_shards.local(p))
-            for model in models
             for key, p in model.parameters.items()
             if model.is_reduced and p.grad is not None and key not in attached
         }
-        if any(before.get(key, value) != value for key, value in self._unattached.items()):
+        if any(before.get(key, value) != value for key, value in model.unattached.items()):
             raise ConfigError(
                 "the script changes parameters without passing them to a torch.optim.Optimizer "
                 "and calling its step(), so tacit cannot synchronize them. If the optimizer has "

@@ -14,6 +14,7 @@ import socket
 import statistics
 import subprocess
 import sys
+import textwrap
 import time
 from typing import NamedTuple
 
@@ -93,13 +94,18 @@ def _report(runs: dict[str, _Run], arguments: argparse.Namespace) -> None:
     print(f"\n{'':<32}{'steps':>8}{'training loss':>15}{'seconds':>10}")
     for name, run in rows.items():
         print(f"{name:<32}{len(run.losses):>8}{run.losses[-1]:>15.4g}{run.times_s[-1]:>10.1f}")
-    print(
-        "\nThe loss is the mean over the ranks and the last tenth of the steps. Times are measured"
-        "\nwithout latency and from the end of the first step, so without any copy of the initial"
-        "\nweights. One machine has the same arguments, and so usually a smaller global batch."
-        "\nThe estimate adds DDP's transfers to its steps.",
-        flush=True,
+    notes = (
+        "The loss is the mean over the ranks and the last tenth of the steps. Times are measured "
+        "without latency and from the end of the first step, so without any copy of the initial "
+        "weights."
     )
+    if "one" in runs:
+        notes += " One machine has the same arguments, so its global batch may be smaller."
+    if "ddp" in runs:
+        notes += " The estimate adds those transfers that DDP's backward pass could not hide."
+        if _on_link(runs["ddp"], arguments) == runs["ddp"]:
+            notes += " It hides all of them, so this link is fast enough for DDP."
+    print(f"\n{textwrap.fill(notes, 90)}", flush=True)
     if _can_draw():
         _draw(rows, arguments.output / "loss.svg")
         print(f"Chart: {arguments.output / 'loss.svg'}", flush=True)
@@ -310,9 +316,12 @@ def _draw(runs: dict[str, _Run], path: pathlib.Path) -> None:
     by_step, by_time = figure.subplots(1, 2, sharey=True)
     for name, run in runs.items():
         is_measured = "estimate" not in name
-        (line,) = by_time.plot(run.times_s, run.losses, "-" if is_measured else "--", label=name)
+        style = (
+            "--" if not is_measured else ":" if name == "one machine" else "-"
+        )  # it may hide DDP
+        (line,) = by_time.plot(run.times_s, run.losses, style, label=name)
         if is_measured:
-            by_step.plot(run.losses, color=line.get_color())
+            by_step.plot(run.losses, style, color=line.get_color())
     by_step.set(xlabel="Step", ylabel="Training loss, moving average")
     longest_s = max(run.times_s[-1] for name, run in runs.items() if "estimate" not in name)
     by_time.set(xlabel="Seconds", xlim=(0, 1.1 * longest_s))

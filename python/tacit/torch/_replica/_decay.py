@@ -10,7 +10,7 @@ import contextlib
 import importlib
 import inspect
 import math
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 from unittest import mock
 
@@ -28,6 +28,7 @@ _Group: TypeAlias = dict[str, Any]
 _OPTIONS = "weight_decay", "wd"
 _PROBE_LR = 2**-7  # with the next, far above the resolution of float32
 _PROBE_DECAY = 0.25
+_TOLERANCE = 0.02
 _RESOLUTION = 1e-6  # of a measured fraction
 _MAX_COPIED_SIZE = 4096
 
@@ -51,15 +52,17 @@ class WeightDecay:
         self._replica = replica
         self._warns = warns
         self._steps = 0
-        self._laws: dict[tuple[int, int, bool], _Law] = {}  # by optimizer, group and kind of tensor
+        # By optimizer, group and kind of tensor. None means that the decay is unknown.
+        self._laws: dict[Hashable, _Law | None] = {}
+        self._current: set[Hashable] = set()  # the laws that have been measured recently
 
     def after_step(self) -> dict[str, float]:
         """Return the fraction of each parameter that the decay has just removed, if any."""
         if not self._replica.is_adaptive:  # the updates are not scaled
             return {}
         self._steps += 1
-        if self._steps.bit_count() == 1:  # 1, 2, 4, ...: Prodigy and others adapt their factor
-            self._laws.clear()
+        if self._steps.bit_count() == 1:  # 1, 2, 4, ...
+            self._current.clear()
         weights = self._replica.weights()
         names = {
             id(tensor): name
@@ -78,29 +81,26 @@ class WeightDecay:
         for index, group in enumerate(optimizer.param_groups):
             if not _strength(group):
                 continue
-            fractions: dict[bool, float] = {}
+            fractions: dict[Hashable, float] = {}
             for parameter in group["params"]:
-                is_matrix = parameter.dim() > 1
-                if is_matrix not in fractions:
-                    key = id(optimizer), index, is_matrix
-                    if key not in self._laws:
-                        self._laws[key] = self._measure(optimizer, group, parameter)
-                    fractions[is_matrix] = self._laws[key].fraction(group)
+                key = id(optimizer), index, parameter.dim() > 1, *_tags(parameter).items()
+                if key not in fractions:
+                    fractions[key] = self._law(key, optimizer, group, parameter).fraction(group)
                 if is_zero or parameter.grad is not None:
-                    yield parameter, fractions[is_matrix]
+                    yield parameter, fractions[key]
 
-    def _measure(self, optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
-        if isinstance(optimizer, torch.optim.SparseAdam):  # it has no decay, and rejects the probe
-            return _Law()
-        if isinstance(optimizer, ZeroOptimizer):
-            optimizer = optimizer.wrapped
-            like = optimizer.param_groups[0]["params"][0]
-        try:
-            with _unobserved(_shards.local(like).device):
-                return _Probe(optimizer, group, like).law()
-        except Exception as error:  # from a third party's step
-            self._warn(f"how {type(optimizer).__name__} decays the weights ({error})", "AdamW")
-            return _Law()
+    def _law(self, key: Hashable, optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
+        earlier = self._laws.get(key)
+        if key not in self._current and (earlier or key not in self._laws):
+            self._current.add(key)
+            try:
+                law = self._laws[key] = _measure(optimizer, group, like)
+                if earlier and not math.isclose(law.factor, earlier.factor, rel_tol=_TOLERANCE):
+                    raise ValueError("it adapts the decay during training")
+            except Exception as error:  # also from a third party's step
+                self._laws[key] = None
+                self._warn(f"how {type(optimizer).__name__} decays the weights ({error})", "AdamW")
+        return self._laws[key] or _Law()
 
     def _after_rounding(self, fraction: float, weight: torch.Tensor) -> float:
         """Return 0 if the decay may have been rounded away. Allowing for it would add growth."""
@@ -128,6 +128,7 @@ class _Probe:
         self._options |= {key: _PROBE_DECAY for key in _OPTIONS if key in group}
         self._device = _shards.local(like).device
         self._is_matrix = like.dim() > 1
+        self._tags = _tags(like)
         # Some versions of Muon mark their matrices there.
         state = optimizer.state.get(like, {})
         self._flags = {key: value for key, value in state.items() if isinstance(value, bool)}
@@ -138,39 +139,59 @@ class _Probe:
             raise ValueError("it chooses its own learning rate")
         lr = max(float(self._options["lr"]), _PROBE_LR)
         fraction = self._fraction(lr, rows=8, scale=1)
-        other = self._fraction(lr, rows=32, scale=4)
-        if not math.isclose(fraction, other, rel_tol=0.01, abs_tol=_RESOLUTION):
-            raise ValueError("the decay depends on the size of the weights or the gradients")
+        other = self._fraction(lr, rows=32, scale=4, steps=2)
+        if not math.isclose(fraction, other, rel_tol=_TOLERANCE, abs_tol=_RESOLUTION):
+            raise ValueError("the decay depends on the weights, the gradients or the step")
         if fraction < 10 * _RESOLUTION:
             return _Law()
         exponent = round(math.log2(fraction / self._fraction(lr / 2, rows=8, scale=1)))
         return _Law(fraction / _strength(self._options) / lr**exponent, exponent)
 
-    def _fraction(self, lr: float, rows: int, scale: float) -> float:
+    def _fraction(self, lr: float, rows: int, scale: float, steps: int = 1) -> float:
         shape = (rows, 16) if self._is_matrix else (rows * 16,)
         generator = torch.Generator().manual_seed(0)
         values = torch.randn(2, *shape, generator=generator, dtype=torch.float32, device="cpu")
         weights, gradient = values.sign() + values.tanh()  # none is close to zero
         weights = weights / scale
         gradient = gradient * 1e4 * scale
-        ends = [self._step(start, gradient, lr) for start in (weights, -weights)]
+        ends = [self._step(start, gradient, lr, steps) for start in (weights, -weights)]
         decayed = weights - (ends[0] - ends[1]) / 2
         fraction = float((decayed * weights).sum() / weights.square().sum())
         error = (decayed - fraction * weights).norm()
         if not error <= 0.05 * decayed.norm() + _RESOLUTION * ends[0].norm():
             raise ValueError("the decay is not proportional to the weights")
-        return fraction
+        return 1 - math.pow(1 - fraction, 1 / steps)
 
-    def _step(self, weights: torch.Tensor, gradient: torch.Tensor, lr: float) -> torch.Tensor:
+    def _step(
+        self, weights: torch.Tensor, gradient: torch.Tensor, lr: float, steps: int
+    ) -> torch.Tensor:
         parameter = torch.nn.Parameter(weights.to(self._device, copy=True))
-        parameter.grad = gradient.to(self._device, copy=True)
+        vars(parameter).update(self._tags)
         group = tree_map(_isolated, self._options) | {"params": [parameter]}
         group["lr"] = group["lr"] * 0 + lr  # it may have to be a tensor
         copy = _empty_copy(self._optimizer)
         copy.param_groups = [group]
         copy.state[parameter].update(self._flags)
-        copy.step()
+        for _ in range(steps):
+            parameter.grad = gradient.to(self._device, copy=True)
+            copy.step()
         return parameter.detach().cpu().double()
+
+
+def _measure(optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
+    if isinstance(optimizer, torch.optim.SparseAdam):  # it has no decay, and rejects the probe
+        return _Law()
+    if isinstance(optimizer, ZeroOptimizer):
+        optimizer = optimizer.wrapped
+        like = optimizer.param_groups[0]["params"][0]
+    with _unobserved(_shards.local(like).device):
+        return _Probe(optimizer, group, like).law()
+
+
+def _tags(parameter: torch.Tensor) -> dict[str, object]:
+    """Return the numbers that a script has attached to a parameter, such as a decay's factor."""
+    items = vars(parameter).items()
+    return {k: v for k, v in items if isinstance(v, int | float) and not k.startswith("__")}
 
 
 def _strength(group: _Group) -> float:

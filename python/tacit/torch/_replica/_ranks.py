@@ -22,7 +22,7 @@ _EXIT_PAUSE_S = 0.2
 
 
 @functools.cache
-def _pause_at_exit() -> None:
+def pause_at_exit() -> None:
     """Give Gloo's threads the GIL, which they need to free the tensors of the last collective.
 
     They abort the process if they still wait for it when the interpreter shuts down (PyTorch's
@@ -55,7 +55,7 @@ class Ranks:
         self.members = next(members for members in self.partition if rank in members)
         self.rank, self.size = self.members.index(rank), len(self.members)
         if size > 1:
-            _pause_at_exit()
+            pause_at_exit()
         has_peers = size > len(self.partition)
         self.group: Any = (
             dist.new_subgroups_by_enumeration(self.partition, timeout, backend="gloo")[0]

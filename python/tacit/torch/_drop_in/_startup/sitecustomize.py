@@ -11,7 +11,7 @@ import importlib
 import os
 import sys
 from collections.abc import Iterator
-from typing import Any, NoReturn
+from typing import Any
 
 REFUSAL = (
     "the script trains in a child process, where tacit cannot synchronize it. It probably starts "
@@ -19,14 +19,18 @@ REFUSAL = (
     "that the launcher would run"
 )
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
-# Until the rank trains, the path of a file that a child creates if it has been refused.
+# The path of a file that exists until the rank trains. A child that has been refused writes to it.
 _MARKER = "TACIT_CHILD_MARKER"
 _ALLOWS_GROUPS = "TACIT_CHILD_GROUPS"
 
 
 @contextlib.contextmanager
 def watch(marker: str) -> Iterator[None]:
-    """In a rank, apply this module to all children, until `allow_training`."""
+    """In a rank, apply this module to all children, until `allow_training`.
+
+    Afterwards, the file `marker` exists only if a child has been refused.
+    """
+    open(marker, "x").close()
     os.environ[_MARKER] = marker
     os.environ["PYTHONPATH"] = os.pathsep.join([_DIRECTORY, *_other_paths()])
     os.register_at_fork(after_in_child=_refuse_training)
@@ -42,9 +46,12 @@ def allow_process_groups() -> None:
 
 
 def allow_training() -> None:
-    """The rank trains, so later children do not replace it."""
+    """The rank trains, so its children do not replace it."""
     os.environ.pop(_ALLOWS_GROUPS, None)
-    if os.environ.pop(_MARKER, None):
+    if marker := os.environ.pop(_MARKER, None):
+        with contextlib.suppress(FileNotFoundError):
+            if not os.path.getsize(marker):
+                os.remove(marker)
         if paths := _other_paths():
             os.environ["PYTHONPATH"] = os.pathsep.join(paths)
         else:
@@ -61,13 +68,20 @@ def _refuse_training() -> None:
     if not (marker := os.environ.get(_MARKER)):
         return
 
-    def refuse(*_: object, **__: object) -> NoReturn:
-        open(marker, "a").close()
-        raise RuntimeError(f"tacit: {REFUSAL}")
+    def refuse(*_: object) -> None:
+        with contextlib.suppress(FileNotFoundError), open(marker, "r+") as file:
+            file.write("refused")
+            raise RuntimeError(f"tacit: {REFUSAL}")
 
     importlib.import_module("torch.optim.optimizer").register_optimizer_step_pre_hook(refuse)
-    if _ALLOWS_GROUPS not in os.environ:
-        vars(importlib.import_module("torch.distributed"))["init_process_group"] = refuse
+    names = vars(importlib.import_module("torch.distributed"))
+    if _ALLOWS_GROUPS not in os.environ and (original := names.get("init_process_group")):
+
+        def init_process_group(*args: Any, **kwargs: Any) -> Any:
+            refuse()
+            return original(*args, **kwargs)
+
+        names["init_process_group"] = init_process_group
 
 
 class _TorchFinder:

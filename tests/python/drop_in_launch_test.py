@@ -262,8 +262,9 @@ class Result:
     weight: float
 
 def fit(model):
+    optimizer = torch.optim.SGD(model.parameters())
     model(torch.ones(1)).backward()
-    torch.optim.SGD(model.parameters()).step()
+    optimizer.step()
 
 def help():
     fit(model := torch.nn.Linear(1, 1))

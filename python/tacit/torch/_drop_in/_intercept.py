@@ -112,18 +112,21 @@ def _route_process_groups(training: Training) -> None:
             children.allow_process_groups()
             if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
                 raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
+        requested = _c10d.BackendConfig(arguments["backend"])
+        device = arguments.get("device_id")
+        if device and device.type not in requested.get_device_backend_map():
+            device = arguments["device_id"] = None  # as for tacit's Gloo groups, beside an XPU
         if network.rank not in ranks or not _spans_sites(training, ranks):
             return original(**arguments)
         if ranks != sorted(ranks):
             raise ConfigError("the ranks of a process group that spans sites must be sorted")
-        requested = _c10d.BackendConfig(arguments["backend"])
-        devices = dict.fromkeys(["cpu", *requested.get_device_backend_map()])
-        backend = ",".join(f"{device}:{_group.NAME}" for device in devices)
+        types = dict.fromkeys(["cpu", *requested.get_device_backend_map()])
+        backend = ",".join(f"{one}:{_group.NAME}" for one in types)
         with _without_debug_wrapper():
             group, store = original(**arguments | {"backend": dist.Backend(backend)})
         _c10d._world.pg_map[group] = arguments["backend"], store
         _c10d._world.pg_backend_config[group] = str(requested)
-        if device := arguments.get("device_id"):
+        if device:
             group.bound_device_id = device  # the groups within a site inherit it
         return group, store
 

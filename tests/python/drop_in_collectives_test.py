@@ -212,7 +212,9 @@ def wait_with_own_timeout(case):
 
 @pytest.mark.parametrize("case", ["group", "call", "ddp", "extended"])
 def test_a_wait_has_the_timeout_of_its_group_or_call(case):
-    drop_in.run(wait_with_own_timeout, (2, 1), {"method": "parallel"}, case=case)
+    # Within a site, the Gloo backend of PyTorch 2.6 ignores a new timeout.
+    nodes = (1, 1) if torch.__version__ < "2.13" else (2, 1)
+    drop_in.run(wait_with_own_timeout, nodes, {"method": "parallel"}, case=case)
 
 
 def disagree(case):

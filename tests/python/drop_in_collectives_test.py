@@ -136,7 +136,7 @@ def other_calls():
         for tensor in tensors:
             dist.all_reduce(tensor, group=group)
     work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
-    work.wait(*[datetime.timedelta(seconds=60)] * (torch.__version__ >= "2.7"))
+    work.wait(datetime.timedelta(seconds=60))
     dist.monitored_barrier(group)
     tensors += [torch.tensor([1.0 + rank]) for _ in range(5)]
     group.broadcast(tensors[2], 1).wait()

@@ -270,22 +270,17 @@ class _CrossSiteGroup(CrossSiteBackend):
     group_name = property(getGroupName)
 
 
-class _CompletedWork(_c10d.Work):  # type: ignore[misc]
-    def __init__(self, future: torch.futures.Future[list[Tensor]]) -> None:
-        super().__init__()
-        self._future = future
+class _Outputs(list[Tensor]):
+    """The result of a collective between sites."""
 
-    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
-        return True
 
-    def is_completed(self) -> bool:
-        return True
-
-    def get_future(self) -> torch.futures.Future[list[Tensor]]:
-        return self._future
-
-    def result(self) -> list[Tensor]:
-        return self._future.value()
+def has_created(work: Any) -> bool:
+    """Return whether a `Work` comes from tacit's backend, and so has completed."""
+    try:
+        future = work.get_future()
+        return future.done() and isinstance(future.value(), _Outputs)
+    except RuntimeError:  # it has no future, or has failed
+        return False
 
 
 def create_backend(
@@ -350,7 +345,5 @@ def _finish(outputs: list[Tensor], result: Payload | None) -> Any:
     if result is not None:
         unpack(result, outputs)
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
-    future.set_result(outputs)
-    if torch.__version__ < "2.7":  # its functional collectives drop the Python part of a Work
-        return _c10d._create_work_from_future(future)
-    return _CompletedWork(future)
+    future.set_result(_Outputs(outputs))
+    return _c10d._create_work_from_future(future)

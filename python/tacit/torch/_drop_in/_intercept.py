@@ -130,6 +130,18 @@ def _route_process_groups(training: Training) -> None:
             group.bound_device_id = device  # the groups within a site inherit it
         return group, store
 
+    @_wraps(cast(Any, dist).Work, "wait")
+    def _(original: _Function, work: Any, *args: Any, **kwargs: Any) -> Any:
+        """Drop a needless timeout, which the `Work` of tacit's backend would reject."""
+        if (args or kwargs) and _group.has_created(work):
+            return original(work)
+        return original(work, *args, **kwargs)
+
+    @_wraps(cast(Any, dist).Work, "is_completed")
+    def _(original: _Function, work: Any) -> bool:
+        """PyTorch 2.15 does not ask a backend in Python."""
+        return original(work) or _group.has_created(work)
+
     def split_group(original: _Function, *args: Any, **kwargs: Any) -> Any:
         """Create new groups instead, because only some of them may need tacit's backend."""
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments

@@ -1,5 +1,5 @@
-/* Callbacks for tensors and networks that the library cannot access directly, such as GPU tensors and a
- * process group. Every method works through these callbacks.
+/* Callbacks for tensors and networks that the library cannot access directly, such as GPU
+ * tensors. Every method works through these callbacks.
  *
  * A callback that returns int returns 0 on success. Any other value ends the run with TACIT_ERROR_CALLBACK,
  * except as described for tacit_network. Unless noted otherwise, callbacks run one at a time on the thread
@@ -50,8 +50,8 @@ typedef struct tacit_piece {
 typedef struct tacit_rows {
   size_t tensor, first, rows, columns; /* `first` is an element of the model */
   float share;
-  const float* others; /* the other sites' mean moments */
-  float* own;          /* receives this site's moments */
+  const float* others; /* the other ranks' mean moments */
+  float* own;          /* receives this rank's moments */
 } tacit_rows;
 
 /* The fraction of the elements from `first` on that the optimizer's weight decay has removed since the last
@@ -77,16 +77,14 @@ typedef enum tacit_pass_kind {
    * drift = share * residual */
   TACIT_PASS_APPLY = 1,
   TACIT_PASS_COMMIT = 2, /* Adds the residual to the shared model, and then resets. */
-  TACIT_PASS_REPLAY = 3, /* Only adds `mean`. If there is one, a reset precedes the next step. */
-  TACIT_PASS_RESET = 4,  /* Clears the residual, the drift and the change. */
-  TACIT_PASS_MEASURE = 5 /* Sets `squared_norm` to that of the shared model. */
+  TACIT_PASS_RESET = 3,  /* Clears the residual, the drift and the change. */
+  TACIT_PASS_MEASURE = 4 /* Sets `squared_norm` to that of the shared model. */
 } tacit_pass_kind;
 
 typedef struct tacit_pass {
   int kind; /* a tacit_pass_kind */
   const tacit_sparse_term *own, *mean;
   size_t own_count, mean_count;
-  long long model_step; /* the job's steps in the shared model after the pass */
   const tacit_rows* matrices;
   size_t matrix_count;
   const tacit_weight_decay* weight_decays; /* none, or in ascending order from element 0 */
@@ -110,14 +108,13 @@ typedef struct tacit_storage {
   /* Blocks until the work that is queued on the tensors' device has finished, so that it can be timed.
    * Optional. It does not precede `run_pass`. */
   int (*synchronize)(void* user);
-  /* Optional, for TACIT_METHOD_LOOKAHEAD on a site or with a tacit_network. The caller then keeps the shared
-   * model, the residual and the drift wherever it likes, and the session holds only a log of rounds, and a
-   * copy of the model while it joins. For the parameters, `read` and `write` access the shared model. */
+  /* Optional, for TACIT_METHOD_LOOKAHEAD with a tacit_network or a tacit_job. The caller then keeps the
+   * shared model, the residual and the drift wherever it likes, and the session holds only messages. For the
+   * parameters, `read` and `write` access the shared model. */
   int (*run_pass)(void* user, tacit_pass* pass);
-  /* Optional, with `run_pass`. Cuts the `size` elements of the shared model from `first` on into chunks, of
-   * which the last may be shorter, and stores the tacit_checksum of each. Without it, the session reads these
-   * elements to compare them with the other sites'. */
-  int (*checksums)(void* user, size_t first, size_t size, size_t chunk_size, unsigned long long* results);
+  /* Optional, with `run_pass`. Stores the tacit_checksum of the `size` elements of the shared model from
+   * `first` on. Without it, the session reads these elements to compare them with the other ranks'. */
+  int (*checksum)(void* user, size_t first, size_t size, unsigned long long* result);
 } tacit_storage;
 
 /* Reliable, ordered communication between each pair of ranks. The library calls `send` and `receive` on two

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 13
+#define TACIT_ABI 14
 
 typedef struct tacit_session tacit_session;
 
@@ -103,44 +103,17 @@ typedef enum tacit_step_flag {
   /* Some rank's gradient was not finite and was excluded from the average. */
   TACIT_STEP_GRADIENT_EXCLUDED = 4,
   /* tacit_end_step reset the bound optimizer state. The caller should reset the rest, such as Adam's step. */
-  TACIT_STEP_OPTIMIZER_RESET = 8,
-  /* A joining site has brought a more advanced model. The caller should skip to the job's step. */
-  TACIT_STEP_MODEL_REPLACED = 16,
-  /* The step has changed the result of tacit_copy_shared_model. */
-  TACIT_STEP_NEW_SHARED_MODEL = 32
+  TACIT_STEP_OPTIMIZER_RESET = 8
 } tacit_step_flag;
 
 /* The bits of tacit_method_flags. */
 typedef enum tacit_method_flag {
   TACIT_METHOD_LOOKAHEAD = 1,       /* it adds sparse updates to a shared model, as `auto` does */
-  TACIT_METHOD_GRADIENTS = 2,       /* it reads gradients, except on a site with lookahead */
+  TACIT_METHOD_GRADIENTS = 2,       /* it reads gradients */
   TACIT_METHOD_LOSS = 4,            /* its schedule adapts to the loss */
   TACIT_METHOD_OPTIMIZER_STATE = 8, /* it averages or resets the optimizer's state */
   TACIT_METHOD_RUN_LENGTH = 16      /* it needs the setting `steps`, given the current `steps_per_epoch` */
 } tacit_method_flag;
-
-/* A site's batch. Sites divide it if it has several micro-batches or groups. */
-typedef struct tacit_batch {
-  int steps;         /* of the whole job, or 0 if unknown */
-  int samples;       /* per step, on all ranks of the site */
-  int micro_batches; /* per step, or 1 if the caller cannot leave any out */
-  int groups;        /* of samples that must stay together, per micro-batch */
-  int prefers_pairs; /* of groups, if each site can get one */
-  int ranks;         /* of the site */
-} tacit_batch;
-
-/* The coordinator's decisions on a site's next step. */
-typedef struct tacit_record {
-  long long step;       /* the job's completed steps */
-  long long model_step; /* those that have reached the shared model */
-  int splits;           /* whether the parts are of each micro-batch, instead of whole micro-batches */
-  int first_part, own_parts, total_parts;
-  int index, training_sites; /* this site's place among those that have a part */
-  int has_unequal_ranks;
-  int coordinator;   /* its rank */
-  int ended_by;      /* the rank of a site that has called tacit_end_job, or -1 */
-  tacit_batch batch; /* the coordinator's */
-} tacit_record;
 
 /* ---- Library ---- */
 
@@ -166,7 +139,6 @@ int tacit_open(const char* method, tacit_session** session);
  *   output_dir           Directory for run.jsonl, metrics and the final model. Default: none.
  *   log_every            Steps between log records.
  *   resumed_step         The step of the state that the caller will load. Earlier log records are kept.
- *                        On a site, the step from which its script continues.
  *   batch_size           Samples per step on this rank, which is its weight in averages.
  *   steps_per_epoch      For schedules that are defined in epochs.
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
@@ -176,9 +148,6 @@ int tacit_open(const char* method, tacit_session** session);
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
- *   model_step           On a site, the job's steps that its model contains. A job continues from the model
- *                        with the most.
- *   min_sites            A site waits while its job has fewer sites. Default: 1.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 
@@ -190,7 +159,7 @@ int tacit_bind(tacit_session* session, int role, int index, const tacit_tensor* 
 
 /* Registers a function that is polled on the calling thread, about every 0.1 s, while a call on this session
  * waits. A nonzero result aborts the run on all ranks, and the call fails with TACIT_ERROR_INTERRUPTED. It
- * is not polled with MPI, and may call only tacit_exchange_status on the session. Must be called before
+ * is not polled with MPI, and must not use the session. Must be called before
  * tacit_start. Returns a tacit_status. */
 int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void* user), void* user);
 
@@ -271,47 +240,6 @@ int tacit_set_lr(tacit_session* session, double lr);
  * tacit_start, and again if the values change. Optional. Returns a tacit_status. */
 int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count);
 
-/* ---- Sites ----
- *
- * With the backend "site(...)", the session is one site of a job that others may join at any time; see
- * docs/reference/sites.md. All sites take every step of the job, and are ranked by name. After tacit_start
- * and after each step, tacit_get_record has the job's step and this site's part of it. Call the functions of
- * this section between steps. tacit_average_model does not communicate. */
-
-/* Waits for this site's first part of the batch. Call it at most once, before the first step; otherwise the
- * site computes whole batches. Returns a tacit_status. */
-int tacit_describe_batch(tacit_session* session, const tacit_batch* batch);
-
-/* Stores the record that is in effect. A failure may advance its step by more than one. Does not communicate.
- * Returns a tacit_status. */
-int tacit_get_record(tacit_session* session, tacit_record* record);
-
-/* Returns what messages call a rank, such as "site NAME", or null if there is no such rank. The text is valid
- * until the next call that communicates. */
-const char* tacit_member_name(const tacit_session* session, int rank);
-
-/* Serves joining sites for `seconds`, without accessing the trained model. Use it to wait for the status of
- * other sites. Returns an error, 0, or at once 1 if the membership has changed. The other sites then wait for
- * this one to take a step or call tacit_poll. */
-int tacit_wait(tacit_session* session, double seconds);
-
-/* Handles any membership change, which may change the parameters, the record and tacit_step_flags. Returns a
- * tacit_status. */
-int tacit_poll(tacit_session* session);
-
-/* Like tacit_end, but sets `ended_by` in the records of the other sites. */
-int tacit_end_job(tacit_session* session);
-
-/* Copies the shared model to a flat array with one element for each parameter. Call it at the start
- * or after TACIT_STEP_NEW_SHARED_MODEL. A session that has failed no longer has the model, so keep a recent
- * copy. Returns a tacit_status. */
-int tacit_copy_shared_model(tacit_session* session, float* to, size_t count);
-/* Publishes `report`, which is JSON of at most 16 KiB, to the other sites. Stores the job's status in
- * `*json`, as `tacit status --json` prints it, valid until the next call of this function or tacit_close.
- * Does not wait for the network. The status also has the "downloaded_bytes" and "missing_bytes" of a joining
- * site. Returns a tacit_status. */
-int tacit_exchange_status(tacit_session* session, const char* report, const char** json);
-
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */
 
 /* Replaces the parameters and running statistics with their average over all ranks. Collective. Does nothing
@@ -324,7 +252,7 @@ int tacit_restore_model(tacit_session* session);
 int tacit_save(tacit_session* session, const char* path);
 /* Loads a file that tacit_save wrote with the same method and tensors. If all ranks load rank 0's file,
  * per-rank state such as error-feedback residuals is reset, and the result is 1. If any rank's file is
- * unusable, all ranks fail with TACIT_ERROR_IO and keep their state. Collective; not for sites. */
+ * unusable, all ranks fail with TACIT_ERROR_IO and keep their state. Collective. */
 int tacit_load(tacit_session* session, const char* path);
 
 /* ---- Shutdown ---- */
@@ -336,7 +264,7 @@ int tacit_end(tacit_session* session);
 
 /* Requests that this rank leave the job early, for example on a preemption notice. Call it after a step.
  * Returns an error, 0 if the caller must train another step and call it again, or 1 once the other ranks have
- * received this rank's progress. A site waits for that. They continue if min_ranks allows it. The process
+ * received this rank's progress. They continue if min_ranks allows it. The process
  * should then exit with code 143, since `tacit launch` treats code 0 as the end of the job. */
 int tacit_request_leave(tacit_session* session);
 

@@ -1,8 +1,8 @@
 """Communication-efficient data-parallel training.
 
-`tacit.torch.Site` serves PyTorch scripts, and `Session` serves training loops over the arrays of
-any other library. Both take a method, such as `Auto()` or `DiLoCo(period=100)`. Warnings go to
-`logging.getLogger("tacit")`.
+A PyTorch script needs none of this package: `tacit launch` runs it unchanged. `Session` serves
+training loops over the arrays of any other library. It takes a method, such as `Auto()` or
+`DiLoCo(period=100)`. Warnings go to `logging.getLogger("tacit")`.
 """
 
 from ._errors import ConfigError, Error, PeerLostError, TimeoutError

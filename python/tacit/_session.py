@@ -8,8 +8,6 @@ import ctypes
 import json
 import math
 import os
-import re
-import socket
 import subprocess
 import sys
 import weakref
@@ -17,8 +15,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from . import _methods
-from ._errors import Error, inform, warn
+from ._errors import Error, warn
 from ._ffi import _arrays, _callbacks, _native
+from ._ffi._job import Job
 from ._ffi._native import GradientMode, MethodFlag, Role, Status, StepFlag, check, library
 from ._methods import MethodLike
 
@@ -349,10 +348,6 @@ class Session:
             if value is not None:
                 check(library.tacit_set(self._handle, key.encode(), os.fsencode(str(value))))
 
-    def _require(self, values: Mapping[str, object]) -> None:
-        """Add values that must be equal on all ranks."""
-        self._set({f"require.{name}": value for name, value in values.items()})
-
     def _call(self, function: Callable[..., int], *arguments: object) -> int:
         """Call a C function that may communicate or access bound arrays, and log new warnings."""
         handle = self._handle
@@ -363,10 +358,7 @@ class Session:
         if library.tacit_warning_count(handle) > self._warnings_logged:
             for message in self.stats()["warnings"][self._warnings_logged :]:
                 self._warnings_logged += 1
-                is_routine = re.fullmatch(
-                    r"(site [^;]+ has (joined|left); )+continuing with .*", message
-                )
-                inform(message) if is_routine else warn(message)
+                warn(message)
         return result
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
@@ -377,25 +369,16 @@ class Session:
         self._callbacks.append(storage)
         check(library.tacit_set_storage(self._handle, ctypes.byref(storage)))
 
-    def _set_sockets(self, rank: int, peers: Mapping[int, socket.socket]) -> None:
-        descriptors = (ctypes.c_int * (len(peers) + 1))()
-        for peer, connection in peers.items():
-            descriptors[peer] = connection.fileno()
-        check(library.tacit_set_sockets(self._handle, rank, len(descriptors), descriptors))
+    def _set_job(self, job: Job, ranks: Sequence[int]) -> None:
+        members = (ctypes.c_int * len(ranks))(*ranks)
+        check(library.tacit_set_job(self._handle, job.handle, members, len(members)))
 
-    def _set_moment_callback(self, read: Callable[[int, int], None]) -> None:
-        self._callbacks.append(callback := _callbacks.moment_callback(read))
-        check(library.tacit_set_moment_callback(self._handle, callback, None))
-
-    def _start_site(self, on_wait: Callable[[], None]) -> None:
+    def _start_polling(self, on_wait: Callable[[], None]) -> None:
         """Like `start`, but call `on_wait` about every 0.1 s while any call is blocked."""
         callback = _callbacks.wait_callback(on_wait)
         self._callbacks.append(callback)
         check(library.tacit_set_interrupt_callback(self._handle, callback, None))
         self._call(library.tacit_start)
-
-    def _describe_batch(self, batch: _native.Batch) -> None:
-        self._call(library.tacit_describe_batch, ctypes.byref(batch))
 
     def _set_timeout(self, seconds: float) -> None:
         check(library.tacit_set_timeout(self._handle, seconds))
@@ -405,22 +388,6 @@ class Session:
 
     def _set_lr(self, lr: float) -> None:
         check(library.tacit_set_lr(self._handle, lr))
-
-    def _record(self) -> _native.Record:
-        record = _native.Record()
-        check(library.tacit_get_record(self._handle, ctypes.byref(record)))
-        return record
-
-    def _site_names(self) -> tuple[str, ...]:
-        names = (library.tacit_member_name(self._handle, rank) for rank in range(self.size))
-        return tuple(name.decode().removeprefix("site ") for name in names)
-
-    def _exchange_status(self, report: str) -> dict[str, Any]:
-        text = ctypes.c_char_p()
-        # Not `check`, which would consume the pending exception of an earlier callback.
-        if library.tacit_exchange_status(self._handle, report.encode(), ctypes.byref(text)) < 0:
-            raise Error(library.tacit_last_error().decode(errors="replace"))
-        return dict(json.loads(text.value or b"{}"))
 
     def _at_exit(self) -> None:
         """Shut down without knowing whether the script has succeeded.

@@ -1,6 +1,6 @@
 """Runs an unmodified DDP script over slow links: `torchrun [OPTION...] -m tacit.run SCRIPT`."""
 
-from .torch._drop_in._rank import main
+from .torch._launch._rank import main
 
 if __name__ == "__main__":
     main()

@@ -17,9 +17,8 @@ import torch.distributed as dist
 
 import devices
 import job
-from tacit.torch._drop_in._network import Network
-from tacit.torch._drop_in._rank import run_in_job
-from tacit.torch._drop_in._settings import Invitation, Node, Settings
+from tacit.torch._job._network import Network
+from tacit.torch._launch._rank import run_in_job
 from training import recorded_warnings
 
 EXAMPLE = pathlib.Path(__file__).parents[2] / "examples" / "plain_ddp.py"
@@ -67,15 +66,19 @@ def call(script, arguments, device="cpu"):
 def run_rank(script, nodes, settings, arguments, device="cpu", command_line=()):
     places = [(node, rank) for node, size in enumerate(nodes) for rank in range(size)]
     index, local_rank = places[int(os.environ["RANK"])]
-    os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(nodes[index]))
-    first = Invitation("127.0.0.1", int(os.environ["MASTER_PORT"]), 64 * "a")
-    node = Node(str(index), index, first, Settings(len(nodes), **settings), first.port)
+    os.environ.update(  # as if each machine had its own torchrun
+        LOCAL_RANK=str(local_rank),
+        LOCAL_WORLD_SIZE=str(nodes[index]),
+        GROUP_RANK=str(index),
+        GROUP_WORLD_SIZE=str(len(nodes)),
+        TACIT_PORT=os.environ["MASTER_PORT"],
+    )
     outcome = {}
     with recorded_warnings() as messages:
         warnings.showwarning = lambda *_: None  # only tacit's count
         try:
             run_in_job(
-                Network(node),
+                Network(settings),
                 lambda: outcome.update(result=call(script, arguments, device)),
                 command_line,
             )

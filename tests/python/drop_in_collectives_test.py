@@ -21,7 +21,7 @@ import tacit
 from tacit._ffi._tunnel import Tunnel
 from tacit.torch._drop_in._channel import Channel, wait
 from tacit.torch._drop_in._gateway import Gateway, describe
-from tacit.torch._drop_in._settings import Invitation, Node, Settings
+from tacit.torch._job._settings import Invitation, Node, Settings
 
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
 SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]

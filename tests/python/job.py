@@ -49,7 +49,7 @@ def run_all(calls, ranks=4, timeout=200, flags=()):
         ]
         try:
             done = subprocess.run(
-                [PROGRAM, "launch", "-n", str(ranks), *flags, "--", *command],
+                [PROGRAM, "launch", f"--nproc-per-node={ranks}", *flags, "--no-python", *command],
                 capture_output=True,
                 text=True,
                 timeout=timeout,

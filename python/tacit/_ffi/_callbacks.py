@@ -70,9 +70,8 @@ class PassKind(enum.IntEnum):
     SEND = 0
     APPLY = 1
     COMMIT = 2
-    REPLAY = 3
-    RESET = 4
-    MEASURE = 5
+    RESET = 3
+    MEASURE = 4
 
 
 class Pass(ctypes.Structure):
@@ -82,7 +81,6 @@ class Pass(ctypes.Structure):
         ("mean", ctypes.POINTER(SparseTerm)),
         ("own_count", _size),
         ("mean_count", _size),
-        ("model_step", ctypes.c_longlong),
         ("matrices", ctypes.POINTER(Rows)),
         ("matrix_count", _size),
         ("weight_decays", ctypes.POINTER(WeightDecay)),
@@ -107,8 +105,8 @@ def _callback(*arguments: type) -> type:
 class _Callbacks(ctypes.Structure):
     """A struct whose callbacks are the methods of `target` with the same names, if any."""
 
-    def __init__(self, target: object, **fields: int) -> None:
-        super().__init__(struct_size=ctypes.sizeof(self), **fields)
+    def __init__(self, target: object) -> None:
+        super().__init__(struct_size=ctypes.sizeof(self))
         for name, field_type, *_ in self._fields_:
             if hasattr(field_type, "_restype_") and getattr(target, name, None) is not None:
                 setattr(self, name, field_type(_guarded(getattr(target, name))))
@@ -125,10 +123,6 @@ def _guarded(function: Callable[..., Status | None]) -> Callable[..., Status]:
     return call
 
 
-def moment_callback(read: Callable[[int, int], None]) -> object:
-    return _callback(_size, _pointer)(_guarded(read))
-
-
 def wait_callback(on_wait: Callable[[], None]) -> object:
     """Return an interrupt callback that interrupts if a signal handler or `on_wait` raises."""
 
@@ -140,7 +134,6 @@ def wait_callback(on_wait: Callable[[], None]) -> object:
 
 
 _copy = _callback(ctypes.POINTER(Range), ctypes.POINTER(Buffer))
-_transfer = _callback(_int, _pointer, _size)
 
 
 class Storage(_Callbacks):
@@ -151,19 +144,7 @@ class Storage(_Callbacks):
         ("write", _copy),
         ("synchronize", _callback()),
         ("run_pass", _callback(ctypes.POINTER(Pass))),
-        ("checksums", _callback(_size, _size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
-    ]
-
-
-class Network(_Callbacks):
-    _fields_ = [
-        ("struct_size", _size),
-        ("user", _pointer),
-        ("rank", _int),
-        ("size", _int),
-        ("send", _transfer),
-        ("receive", _transfer),
-        ("abort", _callback()),
+        ("checksum", _callback(_size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
     ]
 
 

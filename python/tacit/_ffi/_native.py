@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 13
+ABI = 14
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -64,13 +64,6 @@ class StepFlag(enum.IntFlag):
 
     The caller should reset the rest, such as Adam's step count.
     """
-    MODEL_REPLACED = 16
-    """A joining site has brought a more advanced model.
-
-    The caller should skip to the job's step.
-    """
-    NEW_SHARED_MODEL = 32
-    """The step has changed the shared model of a job of sites."""
 
 
 class MethodFlag(enum.IntFlag):
@@ -79,34 +72,6 @@ class MethodFlag(enum.IntFlag):
     LOSS = 4
     OPTIMIZER_STATE = 8
     RUN_LENGTH = 16
-
-
-class Batch(ctypes.Structure):
-    _fields_ = [
-        ("steps", ctypes.c_int),
-        ("samples", ctypes.c_int),
-        ("micro_batches", ctypes.c_int),
-        ("groups", ctypes.c_int),
-        ("prefers_pairs", ctypes.c_int),
-        ("ranks", ctypes.c_int),
-    ]
-
-
-class Record(ctypes.Structure):
-    _fields_ = [
-        ("step", ctypes.c_longlong),
-        ("model_step", ctypes.c_longlong),
-        ("splits", ctypes.c_int),
-        ("first_part", ctypes.c_int),
-        ("own_parts", ctypes.c_int),
-        ("total_parts", ctypes.c_int),
-        ("index", ctypes.c_int),
-        ("training_sites", ctypes.c_int),
-        ("has_unequal_ranks", ctypes.c_int),
-        ("coordinator", ctypes.c_int),
-        ("ended_by", ctypes.c_int),
-        ("batch", Batch),
-    ]
 
 
 class Tensor(ctypes.Structure):
@@ -153,17 +118,16 @@ def _load() -> ctypes.CDLL:
     library.tacit_decode_sparse.restype = None
     library.tacit_checksum.restype = ctypes.c_ulonglong
     library.tacit_send_piece.restype = real
-    library.tacit_member_name.restype = text
-    library.tacit_tunnel_close.restype = None
+    library.tacit_job_close.restype = None
+    library.tacit_job_describe.restype = text
     library.tacit_checksum.argtypes = size, size, pointer
     library.tacit_open.argtypes = text, pointer
-    library.tacit_tunnel_open.argtypes = text, pointer
+    library.tacit_job_open.argtypes = text, pointer
     arguments_after_handle: dict[str, tuple[type, ...]] = {
         "set": (text, text),
         "bind": (integer, integer, pointer, size),
         "set_interrupt_callback": (InterruptCallback, pointer),
         "set_storage": (pointer,),
-        "set_network": (pointer,),
         "start": (),
         "rank": (),
         "size": (),
@@ -189,25 +153,18 @@ def _load() -> ctypes.CDLL:
         "set_timeout": (real,),
         "set_lr": (real,),
         "set_weight_decay": (pointer, size),
-        "describe_batch": (pointer,),
-        "get_record": (pointer,),
-        "member_name": (integer,),
-        "wait": (real,),
-        "end_job": (),
-        "exchange_status": (text, pointer),
-        "copy_shared_model": (pointer, size),
         "method_flags": (),
-        "poll": (),
         "encode_sparse": (pointer,),
         "decode_sparse": (size, size, pointer),
         "send_piece": (pointer,),
-        "set_moment_callback": (pointer, pointer),
-        "set_sockets": (integer, integer, pointer),
-        "tunnel_listen": (text, integer),
-        "tunnel_accept": (real, text),
-        "tunnel_connect": (text, integer, real),
-        "tunnel_splice": (integer, integer, pointer),
-        "tunnel_close": (),
+        "set_job": (pointer, pointer, size),
+        "job_describe": (),
+        "job_connect": (integer, text),
+        "job_store": (pointer,),
+        "job_check": (real,),
+        "job_abort": (text,),
+        "job_end": (),
+        "job_close": (),
     }
     for name, arguments in arguments_after_handle.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments

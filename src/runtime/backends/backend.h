@@ -80,18 +80,6 @@ class Backend {
   virtual std::string broadcast(const std::string& text) { return text; }
   // Returns the members that have joined since this process last ran. They may reuse the ids of lost members.
   [[nodiscard]] virtual std::vector<int> joined_members() const { return {}; }
-  // Returns whether the members are sites, which may join at any time. Their ranks follow their names.
-  [[nodiscard]] virtual bool connects_sites() const { return false; }
-  // Returns the rank of the oldest member.
-  [[nodiscard]] virtual int coordinator_rank() const { return 0; }
-  // Sets whether sites that ask to join must wait. Any membership change admits them and ends the deferral.
-  // Throws MembershipChanged if this call has admitted one.
-  virtual void defer_joins(bool /*defers*/) {}
-  [[nodiscard]] virtual bool has_deferred_joins() const { return false; }
-  // Throws MembershipChanged if the membership changes within that time.
-  virtual void await_membership_change(double /*seconds*/) {}
-  // Publishes a site's report, and returns the status of the job with the latest reports. Both are JSON.
-  virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
   // Returns 1 plus the number of membership changes.
   [[nodiscard]] virtual long generation() const { return 1; }
   // Returns where the processes run, by rank, or nothing for a single process.

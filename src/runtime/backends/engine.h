@@ -90,9 +90,6 @@ class Engine {
   virtual void end_compute(long step) = 0;
   // Advances a simulated clock by the time of copying `bytes` in memory. A real clock has advanced already.
   virtual void charge_copy(double /*bytes*/) {}
-  // Marks values that depend on timing and affect the results. A site may log them, or replace them with
-  // logged ones; see DecisionLog.
-  virtual void reproduce(std::string_view /*topic*/, std::span<double> /*values*/) {}
   // Returns the seconds since the start by this backend's clock.
   [[nodiscard]] virtual double now() const = 0;
   [[nodiscard]] virtual const Traffic& traffic() const = 0;

@@ -8,9 +8,8 @@ namespace tacit {
 
 std::string_view name_of(Channel channel) {
   constexpr std::array<std::string_view, channels> names = {
-      "gradients", "group",           "gossip",       "average",   "tracking",
-      "momentum",  "schedule",        "measure",      "result",    "early gradients",
-      "trace",     "user all-reduce", "update norms", "checksums", "record"};
+      "gradients", "group",  "gossip",          "average", "tracking",        "momentum",     "schedule",
+      "measure",   "result", "early gradients", "trace",   "user all-reduce", "update norms", "checksums"};
   return names[static_cast<std::size_t>(channel)];
 }
 
@@ -23,11 +22,6 @@ TrafficKind traffic_kind(Channel channel) {
     case Channel::tracking: return TrafficKind::gossip;
     default: return TrafficKind::averages;
   }
-}
-
-bool carries_model_data(Channel channel) {
-  return traffic_kind(channel) != TrafficKind::averages || channel == Channel::average ||
-         channel == Channel::momentum || channel == Channel::user;
 }
 
 void Averager::clear() {

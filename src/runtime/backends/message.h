@@ -28,17 +28,14 @@ enum class Channel : unsigned char {
   user,             // all-reduces requested by the caller
   guard,            // update norms, which detect a corrupted rank
   checksums,        // of the shared model
-  record,           // the reports of sites, and the decisions of their coordinator
 };
-inline constexpr std::size_t channels = 15;
+inline constexpr std::size_t channels = 14;
 std::string_view name_of(Channel channel);
 
 // Categories for traffic accounting.
 enum class TrafficKind : unsigned char { gradients, gossip, averages };
 inline constexpr std::size_t traffic_kinds = 3;
 TrafficKind traffic_kind(Channel channel);
-// Returns false for the channels whose payloads count as control traffic.
-bool carries_model_data(Channel channel);
 
 // The nodes first, first + stride, ... (`count` of them).
 struct Group {

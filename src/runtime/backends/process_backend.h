@@ -8,8 +8,6 @@
 #include <utility>
 
 #include "backends/backend.h"
-#include "backends/decision_log.h"
-#include "backends/peer_connection.h"
 
 namespace tacit {
 
@@ -47,27 +45,11 @@ class ProcessBackend : public Backend {
     }
   }
 
-  // Returns what messages call one of members(), such as "rank 3".
-  [[nodiscard]] virtual std::string member_name(int member) const { return "rank " + std::to_string(member); }
-
-  // On a joining site, connects to a member of the job. Throws Error of kind `timeout` if it finds none.
-  virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
-  // Returns the other ends of such connections that have arrived since the last call.
-  virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
-  // A site without a model never becomes the coordinator, because it could evict all sites that have one.
-  virtual void set_has_model(bool /*has_model*/) {}
-  // Collective, on sites: starts a new generation with the same members, and throws MembershipChanged.
-  virtual void restart_generation(const std::string& /*reason*/) {}
-
   // Sets a function that is called about every 100 ms on a thread that blocks in this backend. It may be
   // empty. Backends that cannot interrupt a wait ignore it.
   void set_poll_callback(std::function<void()> callback) { poll_callback_ = std::move(callback); }
 
-  [[nodiscard]] DecisionLog& decisions() { return decisions_; }
-
  protected:
-  explicit ProcessBackend(DecisionLog decisions = {}) : decisions_(std::move(decisions)) {}
-
   void poll() const {
     if (poll_callback_) poll_callback_();
   }
@@ -79,7 +61,6 @@ class ProcessBackend : public Backend {
   virtual std::string change_membership(std::unique_ptr<NodeState> /*program*/) { return ""; }
 
   std::function<void()> poll_callback_;
-  DecisionLog decisions_;
 };
 
 // Calls `wait(seconds)` in slices of 100 ms with `poll`, if set, in between. Returns false on timeout.

@@ -96,9 +96,7 @@ void ProcessEngine::wait_sent(int id) {
 }
 
 void ProcessEngine::await(int id, const std::atomic<int>& pending) {
-  decisions_.begin_wait();
   if (pending != 0) block(id, pending);
-  decisions_.end_wait();
 }
 
 void ProcessEngine::block(int id, const std::atomic<int>& pending) {
@@ -114,10 +112,7 @@ void ProcessEngine::block(int id, const std::atomic<int>& pending) {
     transport_.publish(status_ = waiting_status(id, begin));
     return status_.bytes_transferred + transport_.peer_bytes_transferred();
   };
-  bool completed = false;
-  do {
-    completed = wait_with_progress(wait, total_bytes, context_.timeout_s);
-  } while (!completed && transport_.recovers_from_timeout(status_.peer));
+  const bool completed = wait_with_progress(wait, total_bytes, context_.timeout_s);
   traffic_.waited_s += now() - begin;
   if (!completed) fail_timeout(id, begin);
 }
@@ -149,9 +144,7 @@ void ProcessEngine::fail_timeout(int id, double since) const {
 
 void ProcessEngine::begin_compute() {
   ++progress_;
-  decisions_.begin_wait();
   if (transport_.membership_changed()) throw MembershipChanged();
-  decisions_.end_wait();
   status_.activity = ProcessActivity::computing;
   status_.since = status_.now = now();
   ++status_.step;

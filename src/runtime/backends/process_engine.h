@@ -7,7 +7,6 @@
 
 #include "backends/arena.h"
 #include "backends/collectives.h"
-#include "backends/decision_log.h"
 #include "backends/engine.h"
 #include "backends/process_backend.h"
 
@@ -20,7 +19,6 @@ struct RankContext {
   std::chrono::steady_clock::time_point begin;  // start time of the run
   bool elastic = false;                         // the membership may change
   std::function<void()> poll = {};              // see `ProcessBackend::set_poll_callback`
-  DecisionLog* decisions = nullptr;
 };
 
 class ProcessEngine : public Engine, private TransportObserver {
@@ -47,9 +45,6 @@ class ProcessEngine : public Engine, private TransportObserver {
   bool is_elastic() const final { return context_.elastic; }
   void begin_compute() final;
   void end_compute(long step) final { status_.step = step; }
-  void reproduce(std::string_view topic, std::span<double> values) final {
-    decisions_.reproduce(topic, values);
-  }
   double now() const final;
   const Traffic& traffic() const final { return traffic_; }
 
@@ -99,8 +94,6 @@ class ProcessEngine : public Engine, private TransportObserver {
   [[nodiscard]] Status waiting_status(int id, double since) const;
   [[noreturn]] void fail_timeout(int id, double since) const;
 
-  DecisionLog no_decisions_;
-  DecisionLog& decisions_ = context_.decisions != nullptr ? *context_.decisions : no_decisions_;
   Arena arena_;
   ReceiveBufferPool pool_;
   std::array<std::unique_ptr<Round>, RoundIds::count> rounds_;

@@ -75,9 +75,6 @@ class Transport {
   // Error naming the failed rank if the job has failed, and MembershipChanged if its membership has changed.
   virtual bool wait(const std::atomic<int>& pending, double seconds) = 0;
 
-  // Called when a wait for `peer`, or -1 if unknown, has timed out. Returns true if the wait should continue,
-  // because the transport will resolve the problem with a membership change.
-  virtual bool recovers_from_timeout(int /*peer*/) { return false; }
   // Returns true if the membership has changed, so that a blocking wait() would throw MembershipChanged.
   // May throw Error if the job has failed.
   [[nodiscard]] virtual bool membership_changed() const { return false; }

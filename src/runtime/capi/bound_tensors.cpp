@@ -169,12 +169,12 @@ void BoundStorage::run_pass(tacit_pass& pass) {
     fail<ErrorKind::callback>("tacit_storage.run_pass failed");
 }
 
-std::optional<Checksums> BoundStorage::shared_checksums(Chunk range, std::size_t chunk_size) {
-  if (!callbacks_ || callbacks_->checksums == nullptr) return std::nullopt;
-  std::vector<unsigned long long> results((range.size + chunk_size - 1) / chunk_size);
-  if (callbacks_->checksums(callbacks_->user, range.offset, range.size, chunk_size, results.data()) != 0)
-    fail<ErrorKind::callback>("tacit_storage.checksums failed");
-  return Checksums(results.begin(), results.end());
+std::optional<std::uint64_t> BoundStorage::shared_checksum(Chunk range) {
+  if (!callbacks_ || callbacks_->checksum == nullptr) return std::nullopt;
+  unsigned long long result = 0;
+  if (callbacks_->checksum(callbacks_->user, range.offset, range.size, &result) != 0)
+    fail<ErrorKind::callback>("tacit_storage.checksum failed");
+  return result;
 }
 
 void BoundStorage::fetch_row_moments(std::size_t tensor, Vec moments) {

@@ -52,7 +52,7 @@ class BoundStorage final : public ModelStorage {
   bool is_direct() const override { return !callbacks_; }
   bool runs_passes() const override { return callbacks_ && callbacks_->run_pass != nullptr; }
   void run_pass(tacit_pass& pass) override;
-  std::optional<Checksums> shared_checksums(Chunk range, std::size_t chunk_size) override;
+  std::optional<std::uint64_t> shared_checksum(Chunk range) override;
   void fetch_row_moments(std::size_t tensor, Vec moments) override;
   void synchronize() override;
   DType format(std::size_t tensor) const override;

@@ -1,8 +1,12 @@
 #include "capi/socket_network.h"
 
 #include <sys/socket.h>
+#include <unistd.h>
 
+#include <algorithm>
 #include <cerrno>
+
+#include "base/error.h"
 
 namespace tacit {
 namespace {
@@ -43,15 +47,30 @@ int shut_down_sockets(void* user) {
 
 }  // namespace
 
-tacit_network make_socket_network(int rank, std::vector<int>& sockets) {
-  sockets[static_cast<std::size_t>(rank)] = -1;
+SocketNetwork::SocketNetwork(tcp::Job& job, int own_rank, std::span<const int> ranks) {
+  if (std::ranges::count(ranks, own_rank) != 1)
+    fail("the ranks of a session must include rank {} once", own_rank);
+  for (const int rank : ranks) sockets_.push_back(rank == own_rank ? -1 : job.open_channel(rank, "rounds"));
+}
+
+SocketNetwork::~SocketNetwork() {
+  for (const int socket : sockets_) {
+    if (socket >= 0) close(socket);
+  }
+}
+
+tacit_network SocketNetwork::callbacks() {
   return {.struct_size = sizeof(tacit_network),
-          .user = &sockets,
-          .rank = rank,
-          .size = static_cast<int>(sockets.size()),
+          .user = &sockets_,
+          .rank = static_cast<int>(std::ranges::find(sockets_, -1) - sockets_.begin()),
+          .size = static_cast<int>(sockets_.size()),
           .send = send_to_socket,
           .receive = receive_from_socket,
           .abort = shut_down_sockets};
+}
+
+void SocketNetwork::shut_down() {
+  shut_down_sockets(&sockets_);
 }
 
 }  // namespace tacit

@@ -13,37 +13,29 @@
 #include <type_traits>
 #include <utility>
 
-#include "backends/replay_backend.h"
-#include "backends/tcp/sites.h"
-#include "backends/tcp/tunnel.h"
 #include "base/error.h"
 #include "base/scope_exit.h"
 #include "base/text.h"
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
+#include "capi/job.h"
 #include "capi/socket_network.h"
+#include "capi/status.h"
 #include "kernels/send_pass.h"
 #include "kernels/sparse_blocks.h"
-#include "method/shared_state.h"
 #include "session/host.h"
 #include "session/json.h"
 #include "session/script_calls.h"
-#include "tacit/tunnel.h"
-
-struct tacit_tunnel {
-  std::unique_ptr<tacit::tcp::Tunnel> tls;
-};
 
 struct tacit_session {
-  std::vector<int> sockets;  // of `network`
+  std::optional<tacit::SocketNetwork> sockets;  // of `network`
   std::shared_ptr<tacit::Backend> backend;
   tacit::LoopSettings settings;
   tacit::BoundStorage memory;
   bool interrupted = false;  // the interrupt callback has returned nonzero
   bool in_call = false;      // a callback may be running
   std::optional<tacit::ExternalLoop> loop;
-  tacit::ModelDownload::Progress download;
-  std::string stats, job_status;
+  std::string stats;
   std::string embeddings;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
@@ -57,44 +49,8 @@ namespace {
 using tacit::ErrorKind;
 using tacit::ExternalLoop;
 using tacit::fail;
+using tacit::guarded;
 using tacit::ScopeExit;
-
-thread_local std::string last_error;
-
-tacit_status status_of(ErrorKind kind, tacit_status fallback) {
-  switch (kind) {
-    case ErrorKind::invalid_argument: return TACIT_ERROR_INVALID_ARGUMENT;
-    case ErrorKind::call_order: return TACIT_ERROR_CALL_ORDER;
-    case ErrorKind::timeout: return TACIT_ERROR_TIMEOUT;
-    case ErrorKind::peer_lost: return TACIT_ERROR_PEER_LOST;
-    case ErrorKind::interrupted: return TACIT_ERROR_INTERRUPTED;
-    case ErrorKind::io: return TACIT_ERROR_IO;
-    case ErrorKind::callback: return TACIT_ERROR_CALLBACK;
-    case ErrorKind::other: return TACIT_ERROR_OTHER;
-    case ErrorKind::unspecified: break;
-  }
-  return fallback;
-}
-
-// Returns the result of `body`, or TACIT_OK if it has none, and converts exceptions to a status. An Error of
-// unspecified kind becomes `fallback`.
-template <class Body>
-int guarded(tacit_status fallback, const Body& body) {
-  try {
-    if constexpr (std::is_void_v<decltype(body())>) {
-      body();
-      return TACIT_OK;
-    } else {
-      return body();
-    }
-  } catch (const std::exception& error) {
-    last_error = dynamic_cast<const std::bad_alloc*>(&error) != nullptr ? "out of memory" : error.what();
-    if (const auto* known = dynamic_cast<const tacit::Error*>(&error))
-      return status_of(known->kind(), fallback);
-    const bool is_io = dynamic_cast<const std::filesystem::filesystem_error*>(&error) != nullptr;
-    return is_io ? TACIT_ERROR_IO : TACIT_ERROR_OTHER;
-  }
-}
 
 // Like `guarded`, for calls that may block. An interrupt aborts the backend, which reports a failed rank.
 template <class Body>
@@ -153,12 +109,10 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "embeddings") return void(session.embeddings = value);
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
-  if (key == "min_sites") return parse_count(key, value, settings.min_sites);
   if (key == "steps") return parse_count(key, value, options.steps);
   if (key == "log_every") return parse_count(key, value, options.log_every);
   if (key == "batch_size") return parse_count(key, value, settings.batch_size);
   if (key == "steps_per_epoch") return parse_count(key, value, settings.steps_per_epoch);
-  if (key == "model_step") return parse_count(key, value, settings.model_step);
   if (constexpr std::string_view prefix = "require."; key.starts_with(prefix))
     return settings.config_entries.push_back({key.substr(prefix.size()), value});
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
@@ -226,8 +180,8 @@ tacit::Identity launcher_identity() {
 void create_backend(tacit_session& session) {
   std::string& text = session.settings.backend;
   if (session.network) {
-    if (!text.empty()) fail("backend={} cannot be combined with a process group or tacit_network", text);
-    if (session.min_ranks > 0) fail("min_ranks is not supported with a process group or tacit_network");
+    if (!text.empty()) fail("backend={} cannot be combined with a tacit_job or tacit_network", text);
+    if (session.min_ranks > 0) fail("min_ranks is not supported with a tacit_job or tacit_network");
     session.backend = tacit::make_callback_backend(*session.network, session.timeout_s.value_or(1800));
     text = "external";
     session.settings.has_own_network = true;
@@ -236,18 +190,6 @@ void create_backend(tacit_session& session) {
   if (text.empty())
     text = tacit::default_backend_for(tacit::resolve_identity({}, tacit::process_environment(), false));
   tacit::Spec spec = tacit::parse_spec(text);
-  if (spec.name == "site") {
-    if (session.min_ranks > 0 || session.timeout_s)
-      fail("a site takes neither min_ranks nor timeout_s outside of its spec");
-    tacit::Args args(spec);
-    return void(session.backend = tacit::tcp::make_backend(tacit::tcp::parse_site_settings(args)));
-  }
-  if (spec.name == "replay") {
-    tacit::Args args(spec);
-    const std::string file = args.text("decision_log", "", "File that the backend `site` has written");
-    args.reject_unused();
-    return void(session.backend = tacit::make_replay_backend(file));
-  }
   if (spec.name == "sim" || spec.name == "threads")
     fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
          text);
@@ -271,10 +213,8 @@ void start(tacit_session& session) {
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
   create_backend(session);
-  for (const tacit::BoundTensor& tensor : parameters) {
-    if (!session.backend->connects_sites())  // sites may differ in their precision
-      settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
-  }
+  for (const tacit::BoundTensor& tensor : parameters)
+    settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
   session.loop.emplace(settings, *session.backend, session.memory);
 }
 
@@ -286,10 +226,6 @@ int tacit_abi(void) {
 
 const char* tacit_version(void) {
   return TACIT_VERSION;
-}
-
-const char* tacit_last_error(void) {
-  return last_error.c_str();
 }
 
 double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece) {
@@ -355,10 +291,7 @@ int tacit_set_interrupt_callback(tacit_session* session, int (*interrupted)(void
 }
 
 int tacit_start(tacit_session* session) {
-  return before_start(session, __func__, [&] {
-    session->settings.on_download = [session](const auto& progress) { session->download = progress; };
-    start(*session);
-  });
+  return before_start(session, __func__, [&] { start(*session); });
 }
 
 int tacit_rank(const tacit_session* session) {
@@ -398,9 +331,7 @@ int tacit_step_flags(const tacit_session* session) {
   return (events.has_new_gradients ? TACIT_STEP_NEW_GRADIENTS : 0) |
          (events.was_restored ? TACIT_STEP_RESTORED : 0) |
          (events.all_finite ? 0 : TACIT_STEP_GRADIENT_EXCLUDED) |
-         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0) |
-         (events.was_replaced ? TACIT_STEP_MODEL_REPLACED : 0) |
-         (session->loop->has_new_shared_model() ? TACIT_STEP_NEW_SHARED_MODEL : 0);
+         (session->optimizer_reset ? TACIT_STEP_OPTIMIZER_RESET : 0);
 }
 
 int tacit_stats(tacit_session* session, const char** json) {
@@ -448,14 +379,6 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
 }
 
-int tacit_poll(tacit_session* session) {
-  return with_loop(session, [](ExternalLoop& loop) { loop.poll(); });
-}
-
-int tacit_wait(tacit_session* session, double seconds) {
-  return with_loop(session, [&](ExternalLoop& loop) { return loop.wait(seconds) ? 1 : 0; });
-}
-
 int tacit_set_step_time(tacit_session* session, double seconds) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_step_time(seconds); });
 }
@@ -472,40 +395,6 @@ int tacit_set_lr(tacit_session* session, double lr) {
 int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count) {
   const auto set = [&](ExternalLoop& loop) { loop.set_weight_decays({decays, count}); };
   return with_loop(session, set, TACIT_ERROR_INVALID_ARGUMENT);
-}
-
-int tacit_describe_batch(tacit_session* session, const tacit_batch* batch) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.describe_batch(*batch); });
-}
-
-int tacit_get_record(tacit_session* session, tacit_record* record) {
-  return with_loop(session, [&](ExternalLoop& loop) { *record = loop.record(); });
-}
-
-const char* tacit_member_name(const tacit_session* session, int rank) {
-  if (!session->loop || rank < 0 || rank >= std::ssize(session->loop->run().member_names)) return nullptr;
-  return session->loop->run().member_names[static_cast<std::size_t>(rank)].c_str();
-}
-
-int tacit_end_job(tacit_session* session) {
-  return with_loop(session, [](ExternalLoop& loop) { loop.end(tacit::SiteState::ending_job); });
-}
-
-// NOLINTNEXTLINE(readability-non-const-parameter): it is written through the Buffer
-int tacit_copy_shared_model(tacit_session* session, float* to, size_t count) {
-  return with_loop(session, [&](ExternalLoop& loop) { tacit::script::copy_shared_model(loop, {to, count}); });
-}
-
-int tacit_exchange_status(tacit_session* session, const char* report, const char** json) {
-  *json = nullptr;
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    const bool is_connected = session->backend && !is_inherited(session);
-    auto status = nlohmann::json::parse(is_connected ? session->backend->exchange_status(report) : "{}");
-    status["downloaded_bytes"] = session->download.received_bytes;
-    status["missing_bytes"] = session->download.missing_bytes;
-    session->job_status = status.dump();
-    *json = session->job_status.c_str();
-  });
 }
 
 int tacit_average_model(tacit_session* session) {
@@ -530,7 +419,7 @@ int tacit_end(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) {
     loop.end();
     if (session->network) session->backend = nullptr;
-    if (session->backend && !session->backend->connects_sites()) keep_idle(*session);
+    if (session->backend) keep_idle(*session);
   });
 }
 
@@ -547,51 +436,13 @@ int tacit_exit_barrier(tacit_session* session, double timeout_s) {
 }
 
 void tacit_close(tacit_session* session) {
-  if (session != nullptr && !is_inherited(session)) delete session;
+  if (session == nullptr || is_inherited(session)) return;
+  if (session->sockets) session->sockets->shut_down();  // the job reports any failure
+  delete session;
 }
 
-int tacit_set_sockets(tacit_session* session, int rank, int size, const int* sockets) {
+int tacit_set_job(tacit_session* session, tacit_job* job, const int* ranks, size_t count) {
   return before_start(session, __func__, [&] {
-    if (rank < 0 || rank >= size) fail("rank {} is out of range for size {}", rank, size);
-    session->sockets.assign(sockets, sockets + size);
-    session->network = tacit::make_socket_network(rank, session->sockets);
+    session->network = session->sockets.emplace(*job->member, job->rank, std::span(ranks, count)).callbacks();
   });
-}
-
-int tacit_tunnel_open(const char* secret, tacit_tunnel** tunnel) {
-  *tunnel = nullptr;
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    const tacit::tcp::Secret key = tacit::tcp::find_secret([secret](const std::string& name) {
-      const bool is_passed = secret != nullptr && name == "TACIT_SECRET";
-      return is_passed ? std::optional<std::string>(secret) : tacit::process_environment()(name);
-    });
-    if (!key.provided) fail("the machines need a shared secret: {}", tacit::tcp::secret_hint);
-    *tunnel = new tacit_tunnel{tacit::tcp::make_tunnel(key)};
-  });
-}
-
-int tacit_tunnel_listen(tacit_tunnel* tunnel, const char* address, int port) {
-  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] { return tunnel->tls->listen(address, port); });
-}
-
-int tacit_tunnel_accept(tacit_tunnel* tunnel, double timeout_s, char* address) {
-  return guarded(TACIT_ERROR_OTHER, [&] {
-    const auto client = tunnel->tls->accept(timeout_s);
-    if (!client) fail<ErrorKind::timeout>("no client has connected");
-    address[client->address.copy(address, TACIT_ADDRESS_SIZE - 1)] = '\0';
-    return client->socket;
-  });
-}
-
-int tacit_tunnel_connect(tacit_tunnel* tunnel, const char* host, int port, double timeout_s) {
-  return guarded(TACIT_ERROR_TIMEOUT, [&] { return tunnel->tls->connect(host, port, timeout_s); });
-}
-
-int tacit_tunnel_splice(tacit_tunnel* tunnel, int one, int other, const tacit_rate_limit* limit) {
-  const tacit_rate_limit given = limit != nullptr ? *limit : tacit_rate_limit{};
-  return guarded(TACIT_ERROR_OTHER, [&] { tunnel->tls->splice(one, other, given); });
-}
-
-void tacit_tunnel_close(tacit_tunnel* tunnel) {
-  delete tunnel;
 }

@@ -12,7 +12,7 @@ AverageScalars::AverageScalars(NodeContext& node)
 double AverageScalars::next_weight() const {
   const Method& method = node_.method;
   const bool lacks_update = node_.batch.out_of_data || node_.update_rejected;
-  const bool may_abstain = method.has_replayable_rounds() || (lacks_update && !node_.config.push_sum);
+  const bool may_abstain = lacks_update && !node_.config.push_sum;
   const long long count = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
   const bool uniform =
       method.gossips() || method.recipe.group_size > 1 || method.schedule->wants_consensus_distance;
@@ -35,30 +35,11 @@ void AverageScalars::open(const UpdateScale::Update& update) {
            stats.timed_steps > 0 ? stats.computed_s / stats.timed_steps : 0.0,
            stats.waited_s};
   if (node_.method.schedule->adapts_to_link) share_times(stats);
-  if (node_.method.schedule->adapts_to_link || node_.method.schedule->wants_times)
-    node_.engine.reproduce("times", std::span(sums_).subspan(joining_term, first_of_scale - joining_term));
   if (node_.method.rescales && node_.rounds.due != SyncAction::exact && weight_ > 0)
     UpdateScale::write_scalars(update, stats.lr_sum, scale_scalars());
-  // The energy falls with 1 / steps if gradients are noisy, and not at all if they agree. With this
-  // compromise, the long rounds during a download do not make the following ones look like an instability.
-  if (node_.method.connects_sites()) scale_scalars()[0] *= std::sqrt(stats.timed_steps);
-  sent_step_ = node_.batch.step;
   unapplied_samples_ = stats.samples;
-  if (weight_ > 0) {
-    sums_[lrs] = node_.clamped_lr(node_.batch.step);
-    sums_[previous_lrs] = node_.clamped_lr(node_.batch.step - 1);
-  }
   sent_ = sums_;
   cost = {};
-}
-
-std::optional<double> AverageScalars::shared_lr() const {
-  if (node_.method.average_scalars() <= lrs) return std::nullopt;
-  return sums_[lrs] / std::max(1.0, node_.engine.size() - vote_totals().abstained);
-}
-
-long long AverageScalars::next_model_step() const {
-  return is_idle() ? node_.model_step : std::max<long long>(node_.model_step, sent_step_ + 1);
 }
 
 // `lr_sum` is not restored, because the aborted update has become part of the residual.
@@ -72,8 +53,6 @@ void AverageScalars::share_times(const PeriodStats& stats) {
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
   sums_[confirmed_term] = minimum_term(cost.confirmed_s);
-  const auto rate = node_.joining_bytes_per_s();
-  if (rate && std::isfinite(*rate)) sums_[joining_term] = minimum_term(*rate / 1e3);
 }
 
 RoundTimes AverageScalars::shared_times() const {
@@ -85,23 +64,20 @@ RoundTimes AverageScalars::shared_times() const {
           maximum_of(sums_[step_term], nodes),
           maximum_of(sums_[codec_term], nodes),
           node_.engine.overlaps_rounds(),
-          node_.engine.has_async_progress() ? time_slice_s : 0,
-          1e3 * minimum_of(sums_[joining_term], 1)};
+          node_.engine.has_async_progress() ? time_slice_s : 0};
 }
 
 bool AverageScalars::is_idle() const {
   const Votes totals = vote_totals();
   const bool has_ended = node_.storage != nullptr && totals.out_of_data == node_.engine.size();
-  return totals.abstained == node_.engine.size() && (has_ended || node_.method.has_replayable_rounds());
+  return totals.abstained == node_.engine.size() && has_ended;
 }
 
 void AverageScalars::close(double squared_norm) {
   ++node_.global_rounds;
   unapplied_samples_ = 0;
-  node_.model_step = next_model_step();
   node_.vote_totals = vote_totals();
   const AverageStats stats = statistics(squared_norm);
-  node_.download.shared_bytes_per_s = stats.times.joining_bytes_per_s;
   node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.
@@ -123,10 +99,6 @@ AverageStats AverageScalars::statistics(double squared_norm) const {
       schedule.wants_consensus_distance ? sums_[distance] / contributors - squared_norm : std::nan("");
   const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
   AverageStats stats{step, sums_[losses] / sums_[batches], drift, node_.lr(), previous_lr};
-  if (const std::optional<double> lr = shared_lr()) {
-    stats.lr = *lr;
-    stats.previous_lr = sums_[previous_lrs] / std::max(1.0, contributors);
-  }
   if (schedule.wants_times) {
     stats.compute_s = sums_[compute_s] / nodes;
     stats.wait_s = sums_[wait_s] / nodes;
@@ -157,7 +129,6 @@ void AverageScalars::serialize(Archive& archive) {
 
 void AverageScalars::serialize_common(Archive& archive) {
   if (node_.method.rescales) scale_.serialize(archive);
-  if (node_.method.connects_sites()) archive.scalar("model_step", node_.model_step);
 }
 
 void AverageScalars::serialize_round(Archive& archive, bool received) {

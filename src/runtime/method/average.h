@@ -56,13 +56,8 @@ class AverageScalars {
   void open(const UpdateScale::Update& update);
   // Returns the scalars, which the all-reduce replaces with their sums.
   [[nodiscard]] std::span<double> values() { return {sums_.data(), node_.method.average_scalars()}; }
-  // Returns whether the sums show that the training script has made its last update on all ranks, or that no
-  // site has trained.
+  // Returns whether the sums show that the training script has made its last update on all ranks.
   [[nodiscard]] bool is_idle() const;
-  // Returns the mean learning rate of sites. Their own ones may differ, but their decisions must not.
-  [[nodiscard]] std::optional<double> shared_lr() const;
-  // Returns the node's `model_step` once the received round has been applied.
-  [[nodiscard]] long long next_model_step() const;
   // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
   void close(double squared_norm);
   // Returns the work in an aborted round to the node, so that the next round counts it.
@@ -86,18 +81,14 @@ class AverageScalars {
     distance,
     compute_s,
     wait_s,
-    // With `adapts_to_link`, terms of extremes.h take the place of the last three.
-    joining_term = distance,  // in kB/s
+    // With `adapts_to_link`, terms of extremes.h take the place of the last two.
     step_term = compute_s,
     codec_term = wait_s,
     received_term,
     confirmed_term,
     first_of_scale,
-    // Between sites, unless the schedule adapts to the link.
-    lrs = first_of_scale + UpdateScale::scalars,
-    previous_lrs,
   };
-  using Scalars = std::array<double, previous_lrs + 1>;
+  using Scalars = std::array<double, first_of_scale + UpdateScale::scalars>;
 
   [[nodiscard]] std::span<double> scale_scalars() {
     return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);
@@ -113,7 +104,6 @@ class AverageScalars {
   double shared_bytes_ = 0;  // of the round whose cost the open round shares
   double weight_ = 1;
   Scalars sums_{}, sent_{};
-  long sent_step_ = 0;
   long long unapplied_samples_ = 0;  // in the open round
 };
 

@@ -5,7 +5,6 @@ namespace tacit {
 AveragingRound::AveragingRound(NodeContext& node, AverageScalars& scalars)
     : node_(node), scalars_(scalars), exact_(*node.method.exact, node.layout, outbox_, node.engine) {
   if (node.method.looks_ahead) return;  // LookaheadRound runs all but the exact rounds
-  if (state_ != nullptr) state_->bind(node.buffers);
   outbox_.is_delayed = node.method.recipe.delay > 0;
   for (const Fragment& fragment : node.fragments)
     compressed_.emplace_back(*node.method.global_codec, fragment.layout, outbox_, node.engine);
@@ -22,7 +21,6 @@ void AveragingRound::send(Buffer snapshot) {
   fragment_ = node_.rounds.fragment;
   is_exact_ = node_.rounds.due == SyncAction::exact;
   snapshot_ = snapshot;
-  encoded_ = {};
   const bool measures = node_.method.schedule->wants_consensus_distance;
   const auto send_chunk = [&](const Parameters::Visit& visit) {
     const Chunk chunk = visit.chunk;
@@ -59,8 +57,7 @@ AllReduceInput AveragingRound::input(long step) {
           .group = node_.all_nodes(),
           .weight = scalars_.weight(),
           .keys = node_.keys(Channel::average, step),
-          .is_blocking = snapshot_.size == 0,
-          .encoded = state_ != nullptr ? &encoded_ : nullptr};
+          .is_blocking = snapshot_.size == 0};
 }
 
 // D2 treats an average like a mixing step: the correction gains the model after it minus the model before it.
@@ -95,8 +92,6 @@ void AveragingRound::apply() {
   const bool measures = node_.method.schedule->wants_consensus_distance;
   // After a training script's last update, outer momentum alone must not move its model.
   const bool moves_anchor = node_.buffers.anchor.size > 0 && (is_exact_ || !scalars_.is_idle());
-  if (const auto lr = scalars_.shared_lr(); lr && state_ != nullptr && moves_anchor)
-    state_->record(encoded_, averaged(range()), *lr, scalars_.next_model_step());
   // A fragment still holds steps from before the last round, which only the final average includes.
   const bool keeps_model = node_.fragments.size() > 1 && node_.batch.out_of_data && scalars_.is_idle();
   const auto apply_chunk = [&](const Parameters::Visit& visit) {
@@ -126,7 +121,7 @@ void AveragingRound::apply_outer(Chunk chunk, Buffer average) {
   if (restarts || !node_.method.outer->needs_anchor) {
     if (average.data != anchor.data) ops::copy(average, anchor);
   } else if (node_.average_count % node_.method.recipe.outer_every == 0) {
-    node_.step_outer(chunk, average, {}, scalars_.shared_lr());
+    node_.step_outer(chunk, average);
   }
   if (delta.size > 0) ops::combine(delta, std::array{Term{1, anchor}, Term{-1, delta}});
 }

@@ -1,7 +1,7 @@
 #pragma once
 
 #include "method/average.h"
-#include "method/shared_state.h"
+#include "method/compressed_all_reduce.h"
 
 namespace tacit {
 
@@ -39,7 +39,6 @@ class AveragingRound final : public Average {
 
   NodeContext& node_;
   AverageScalars& scalars_;
-  AveragedState* const state_ = dynamic_cast<AveragedState*>(node_.shared_state);
   Outbox outbox_;
   CompressedAllReduce exact_;
   std::vector<CompressedAllReduce> compressed_;  // by fragment
@@ -48,7 +47,6 @@ class AveragingRound final : public Average {
   std::size_t fragment_ = 0;
   bool is_exact_ = false;  // bypasses the codec
   Buffer snapshot_;        // empty in a blocking round
-  EncodedMean encoded_;    // for the log of `state_`
   Request inner_state_;    // never open in a delayed round; see check()
 };
 

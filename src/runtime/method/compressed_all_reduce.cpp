@@ -29,8 +29,7 @@ void sum_scalars(const GroupMessages& all, std::span<double> sums) {
 
 // Sums in rank order and divides once. Weights are relative to the largest, so equal weights add no rounding
 // error.
-void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Buffer mean,
-                 EncodedMean* encoded = nullptr) {
+void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Buffer mean) {
   double max_weight = 0, total = 0;
   for (std::size_t k = 0; k < all.size(); ++k) max_weight = std::max(max_weight, all[k].scalars.back());
   ops::fill(mean, 0);
@@ -38,10 +37,8 @@ void decode_mean(const TimedCompressor& compressor, const GroupMessages& all, Bu
     if (all[k].bytes.empty()) continue;
     const double weight = all[k].scalars.back() / max_weight;
     compressor.add(all[k].bytes, static_cast<float>(weight), mean);
-    if (encoded != nullptr) encoded->messages.emplace_back(static_cast<float>(weight), all.copy(k));
     total += weight;
   }
-  if (encoded != nullptr) encoded->divisor = static_cast<float>(total);
   if (total > 1) kernels::divide(mean.data, mean.size, static_cast<float>(total));
 }
 
@@ -179,7 +176,6 @@ bool SlicedAllReduce::next_pass() {
   }
   for (std::size_t k = 0; k < all.size(); ++k) {
     slices_[k].compressor.assign(all[k].bytes, slices_[k].range.of(input_.buffer));
-    if (input_.encoded != nullptr) input_.encoded->messages.emplace_back(1.0F, all.copy(k));
   }
   outbox_.release(request_);
   return false;
@@ -323,7 +319,7 @@ void CompressedAllReduce::decode_gathered() {
       static_cast<std::size_t>((engine_.rank() - input_.group.first) / input_.group.stride);
   const GroupMessages all{request_.wait(), {{}, message(), outbox_.scalars[outbox_.slot]}, own_index};
   sum_scalars(all, input_.scalars);
-  decode_mean(*compressor_, all, input_.buffer, input_.encoded);
+  decode_mean(*compressor_, all, input_.buffer);
   outbox_.release(request_);
 }
 

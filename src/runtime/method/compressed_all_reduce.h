@@ -45,13 +45,6 @@ class DenseAllReduce {
   std::array<Request, 2> requests_;  // on separate channels, each of which runs one round at a time
 };
 
-// The messages that a mean was decoded from, with their weights: one per slice, or else per contributing
-// node.
-struct EncodedMean {
-  std::vector<std::pair<float, Bytes>> messages;
-  float divisor = 1;
-};
-
 // One node's contribution to an all-reduce.
 struct AllReduceInput {
   Channel channel;
@@ -62,8 +55,7 @@ struct AllReduceInput {
   Group group = {};
   double weight = 1;  // 0: receive only
   StepKeys keys = {};
-  bool is_blocking = true;         // the caller will wait for the result before it computes
-  EncodedMean* encoded = nullptr;  // receives the messages, unless they are summed
+  bool is_blocking = true;  // the caller will wait for the result before it computes
 };
 
 // The two alternating send buffers of a channel. Receivers may still be reading the previous one.

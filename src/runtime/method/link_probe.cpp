@@ -34,7 +34,6 @@ void LinkProbe::open() {
 
 void LinkProbe::post(Buffer buffer, std::span<double> scalars) {
   is_sharing_ = !scalars.empty();
-  if (is_sharing_) node_.engine.reproduce("probe", scalars);
   ops::fill(buffer, 0);
   posted_s_ = node_.engine.now();
   request_ = node_.engine.all_reduce({Channel::schedule, count_++, buffer, scalars, node_.all_nodes()});

@@ -47,10 +47,9 @@ LookaheadRound::Weights LookaheadRound::planned_weights() const {
 
 void LookaheadRound::send(Buffer /*snapshot*/) {
   is_local_ = node_.rounds.due == SyncAction::exact;
-  if (is_local_) return node_.method.connects_sites() ? commit_update() : commit_model();
+  if (is_local_) return commit_model();
   const double begin_s = busy_s();
   is_delayed_ = node_.rounds.is_delayed;
-  withholds_ = false;
 
   begin_message();
   const UpdateScale::Update update = take_update(planned_weights());
@@ -75,63 +74,7 @@ void LookaheadRound::commit_model() {
   take.factor = 1;
   run_in_storage(take);
   scalars_.open({});
-  tacit_pass commit = make_pass(TACIT_PASS_COMMIT);
-  commit.model_step = scalars_.next_model_step();
-  run_in_storage(commit);
-}
-
-// Adds the whole update to the anchor. The residual of earlier rounds with other sites is dropped, since it
-// would be stale by the next one.
-void LookaheadRound::commit_update() {
-  is_delayed_ = false;
-  double bits = joining_bits();
-  node_.engine.reproduce("bits", {&bits, 1});
-  if (std::isfinite(bits)) return commit_sparse_update(bits);
-  const bool withheld = std::exchange(withholds_, false);
-  const bool is_accepted = accepts(take_update({.decay = withheld ? 1.0F : 0.0F}));
-  scalars_.open({});
-  committed_s_ = node_.engine.now();
-  if (!is_accepted || (scalars_.weight() == 0 && !withheld)) return;
-  if (node_.config.is_external) {
-    tacit_pass pass = make_pass(TACIT_PASS_COMMIT);
-    pass.model_step = scalars_.next_model_step();
-    return void(run_in_storage(pass));
-  }
-  ops::combine(node_.buffers.anchor,
-               std::array{Term{1, node_.buffers.anchor}, Term{1, node_.buffers.model_residual}});
-  node_.parameters.assign(node_.buffers.anchor);
-  node_.clear_residuals();
-}
-
-// Returns the bits per element that a joining site can follow in this round, or infinity if there is none.
-double LookaheadRound::joining_bits() {
-  constexpr double guessed_bytes_per_s = 1e6;
-  const auto rate = node_.joining_bytes_per_s();
-  if (!rate || node_.batch.out_of_data) return INFINITY;
-  const auto elements = static_cast<double>(node_.layout.size());
-  const double bytes_per_s = std::isinf(*rate) ? std::min(elements, guessed_bytes_per_s) : *rate;
-  return 8 * bytes_per_s * (node_.engine.now() - committed_s_) / elements;
-}
-
-// Commits only a message of that size. The residual and the trained model keep the rest.
-void LookaheadRound::commit_sparse_update(double bits) {
-  const double now_s = node_.engine.now();
-  const bool encodes = bits >= codec::sparse::min_bits;
-  Weights weights{.decay = withholds_ ? 1.0F : 0.0F};
-  if (encodes) {
-    all_reduce_.begin(bits, Slicing::none);
-    weights.lookahead = 0;
-  }
-  const bool is_accepted = accepts(take_update(weights));
-  scalars_.open({});
-  withholds_ = is_accepted && (withholds_ || scalars_.weight() > 0);
-  if (!is_accepted || scalars_.weight() == 0) return;
-  tacit_pass pass =
-      make_pass(TACIT_PASS_APPLY, {}, encodes ? all_reduce_.next_terms(1) : SparseAllReduce::Terms());
-  pass.model_step = scalars_.next_model_step();
-  pass.share = 1;
-  run_in_storage(pass);
-  if (encodes) committed_s_ = now_s;
+  run_in_storage(make_pass(TACIT_PASS_COMMIT));
 }
 
 UpdateScale::Update LookaheadRound::take_update(Weights weights) {
@@ -189,7 +132,6 @@ tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Term
   pass.own_count = own.size();
   pass.mean = mean.data();
   pass.mean_count = mean.size();
-  pass.model_step = node_.model_step;
   return pass;
 }
 
@@ -233,8 +175,6 @@ double LookaheadRound::run_on_parameters(const tacit_pass& pass) {
                                {chunk.offset, chunk.size, visit.x.data, chunk.of(node_.buffers.anchor).data,
                                 chunk.of(node_.buffers.model_residual).data, drift_of(chunk)});
   };
-  if (is_local_)
-    return node_.parameters.pass(node_.parameters.all(), Parameters::Access::update, encode_chunk);
   return node_.parameters.pass(all_reduce_.next_chunks(), Parameters::Access::update, encode_chunk);
 }
 
@@ -271,9 +211,8 @@ void LookaheadRound::apply() {
 
 void LookaheadRound::apply_mean() {
   if (node_.config.is_external) {
-    tacit_pass pass = make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms());
-    pass.model_step = scalars_.next_model_step();
-    return void(run_in_storage(pass));
+    run_in_storage(make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms()));
+    return;
   }
   const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
   node_.parameters.pass(node_.parameters.all(), access, [&](const Parameters::Visit& visit) {
@@ -312,11 +251,6 @@ void LookaheadRound::discard() {
 
 void LookaheadRound::serialize_local(Archive& archive) {
   samples_.serialize_persistence(archive);
-  if (!node_.config.is_external) return;
-  archive.scalar("withholds", withholds_);
-  // The membership may have changed because the source of a download has failed.
-  if (node_.engine.size() > 1) node_.download.bytes_per_s = node_.download.shared_bytes_per_s;
-  archive.scalar("joining_bytes_per_s", node_.download.bytes_per_s);
 }
 
 void LookaheadRound::serialize(Archive& archive) {

@@ -14,7 +14,7 @@ namespace tacit {
 // While a round is in flight, a node trains from the anchor plus its drift. Applying one round and sending
 // the next is a single pass over the parameters, the anchor, the drift and the residual.
 //
-// A site's storage may hold the last three. It then runs the passes; see tacit_pass.
+// A script's storage may hold the last three. It then runs the passes; see tacit_pass.
 class LookaheadRound final : public Average {
  public:
   LookaheadRound(NodeContext& node, AverageScalars& scalars);
@@ -45,9 +45,6 @@ class LookaheadRound final : public Average {
   void begin_message();
   [[nodiscard]] Weights planned_weights() const;
   void commit_model();
-  void commit_update();
-  [[nodiscard]] double joining_bits();
-  void commit_sparse_update(double bits);
   [[nodiscard]] UpdateScale::Update take_update(Weights weights);
   [[nodiscard]] bool accepts(const UpdateScale::Update& update);
   [[nodiscard]] double anchor_squared_norm();
@@ -69,10 +66,8 @@ class LookaheadRound final : public Average {
   UpdateSamples samples_;
   RowWeights rows_;
   SparseAllReduce all_reduce_;
-  bool is_local_ = false;   // the open round is that of a site on its own
-  bool withholds_ = false;  // such rounds have left some of their updates in the residual
-  double committed_s_ = 0;  // when the last of them began
-  double queued_s_ = 0;     // the sum over all passes
+  bool is_local_ = false;  // the open round ends synchronous training, and sends nothing
+  double queued_s_ = 0;    // the sum over all passes
   bool is_delayed_ = false;
   bool is_sent_ = false;    // a message has left the residual, and has not reached the anchor
   bool has_mean_ = false;   // apply() has left the update to send()

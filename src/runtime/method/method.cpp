@@ -2,34 +2,10 @@
 
 #include <cmath>
 
-#include "base/error.h"
-#include "method/round_schedule.h"
-
 namespace tacit {
 
 Method Method::with(const Recipe& other) const {
-  Method method = make_method(other, make_inner);
-  method.has_sites = has_sites;
-  return method;
-}
-
-bool Method::has_replayable_rounds() const {
-  if (!has_sites) return false;
-  if (looks_ahead) return true;
-  const bool averages_only = schedule->averages_parameters && !schedule->averages_gradients &&
-                             !all_reduces_gradients() && !gossips() && correction == Correction::none;
-  return averages_only && !schedule->is_adaptive && recipe.delay == 0 && !is_streaming(recipe) &&
-         recipe.outer_every == 1;
-}
-
-void Method::connect_sites() {
-  if (recipe.group_size > 1)
-    fail("group_size: a site is a group of ranks already; use group_size = 1, or the backend \"tcp\"");
-  if (optimizer_state != OptimizerStatePolicy::keep)
-    fail("optimizer_state: sites do not share it; use optimizer_state = \"keep\", or the backend \"tcp\"");
-  if (looks_ahead && !schedule->adapts_to_link && (schedule->is_adaptive || schedule->averages_gradients))
-    fail("schedule: between sites, lookahead requires \"auto\" or a fixed period");
-  has_sites = true;
+  return make_method(other, make_inner);
 }
 
 double Method::lr(long step, const Horizon& horizon) const {

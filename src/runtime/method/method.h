@@ -46,14 +46,7 @@ struct Method {
   LrScale lr_scale = LrScale::none;
   OuterOn outer_on = OuterOn::averages;
   bool looks_ahead = false, rescales = false;
-  bool has_sites = false;
 
-  [[nodiscard]] bool connects_sites() const { return has_sites; }
-  // Returns whether the nodes are sites whose shared model changes only in global rounds of the whole model,
-  // so that a site can catch up from a log of those.
-  [[nodiscard]] bool has_replayable_rounds() const;
-  // Makes the nodes sites. Throws Error if the method does not support them.
-  void connect_sites();
   // Returns the method of another recipe for the same training loop.
   [[nodiscard]] Method with(const Recipe& other) const;
   // Returns the inner learning rate, scaled for the number of nodes.
@@ -71,7 +64,6 @@ struct Method {
     return all_reduces_gradients() || schedule->averages_gradients || recipe.group_size > 1;
   }
   [[nodiscard]] bool reads_gradients() const {
-    if (has_sites && looks_ahead) return false;
     return exchanges_gradients() || correction == Correction::tracking;
   }
   [[nodiscard]] bool exchanges_models() const { return gossips() || schedule->averages_parameters; }
@@ -88,7 +80,6 @@ struct Method {
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
   // Returns the number of scalars that are sent with a global average.
   [[nodiscard]] std::size_t average_scalars() const {
-    if (has_sites && !schedule->adapts_to_link) return 17;
     return schedule->adapts_to_link || rescales ? 15 : schedule->wants_times ? 7 : 5;
   }
   [[nodiscard]] double gradient_buckets(const Layout& layout) const;

@@ -24,30 +24,17 @@ Buffer Node::model() {  // NOLINT(readability-make-member-function-const): write
   return buffers.debiased;
 }
 
-Buffer Node::delayed_model() const {
-  const Recipe& recipe = context_.method.recipe;
-  const bool runs_ahead = lookahead_ || shared_state() != nullptr || recipe.delay > 0 || is_streaming(recipe);
-  return runs_ahead ? context_.buffers.anchor : Buffer{};
-}
-
 Buffer Node::identical_anchor() const {
   if (lookahead_) return shared_model();
   if (method().outer_on == OuterOn::gossip) return {};
-  // Only sites agree on a learning rate. A rank that is out of data keeps its last one.
-  if (method().outer->uses_inner_lr && !scalars_.shared_lr()) return {};
+  if (method().outer->uses_inner_lr) return {};  // a rank that is out of data keeps its last learning rate
   return context_.buffers.anchor;
 }
 
-bool Node::has_new_shared_model() const {
-  if (context_.average_count > averages_before_ || context_.rounds.due == SyncAction::gradients) return true;
-  return !context_.method.schedule->averages_parameters && reads_update();
-}
-
-// The exact round of a site on its own is a LookaheadRound that sends nothing. So is that of a storage with
-// the state, which then averages the shared models itself.
+// With a storage that holds the state, the exact round is a LookaheadRound that sends nothing. The storage
+// then averages the shared models itself.
 bool Node::averages_exactly() const {
-  return context_.rounds.due == SyncAction::exact && !context_.method.connects_sites() &&
-         !has_external_state();
+  return context_.rounds.due == SyncAction::exact && !has_external_state();
 }
 
 Average& Node::delayed_average() {
@@ -107,7 +94,7 @@ void Node::begin(long step) {
   // The current parameters become the anchor and the reference.
   const NodeBuffers& buffers = context_.buffers;
   if (is_in_storage()) {
-    if (shared_state() == nullptr) read_stored_model(buffers.anchor);
+    read_stored_model(buffers.anchor);
     read_stored_model(buffers.reference);
     return;
   }
@@ -137,7 +124,6 @@ bool Node::close_gradients() {
 }
 
 void Node::begin_step() {
-  averages_before_ = context_.average_count;
   const Batch& batch = context_.batch;
   context_.peak_lr = std::max(context_.peak_lr, context_.lr());
   context_.rounds = context_.schedule.at(batch.step);
@@ -147,7 +133,6 @@ void Node::begin_step() {
   PeriodStats& stats = context_.stats;
   stats.computed_s += batch.computed_s;
   ++stats.timed_steps;
-  if (!method().has_replayable_rounds() && !batch.out_of_data) context_.model_step = batch.step + 1;
   gradients_.check();
   if (gradients_.usable()) {
     const bool last_only = context_.method.schedule->wants_last_loss;

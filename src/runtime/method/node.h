@@ -28,9 +28,6 @@ class Node {
   [[nodiscard]] bool is_in_storage() const { return context_.config.in_storage; }
   // Returns whether the storage also holds the method's state. chunks() then refers to the shared model.
   [[nodiscard]] bool has_external_state() const { return context_.config.is_external; }
-  [[nodiscard]] SharedState* shared_state() const { return context_.shared_state; }
-  void end_download() { context_.download = {}; }
-  void set_model_step(long long step) { context_.model_step = step; }
   [[nodiscard]] Parameters& chunks() { return context_.parameters; }
   [[nodiscard]] Buffer parameters() const { return context_.buffers.x; }
   // Returns the model to train and evaluate: the parameters, divided by the mass under push-sum.
@@ -42,14 +39,8 @@ class Node {
     return context_.method.looks_ahead && !context_.schedule.anchor_is_stale() ? context_.buffers.anchor
                                                                                : Buffer{};
   }
-  // Returns the result of the last global average if the node holds it apart from the parameters, which a
-  // delay or a site's unsent work lets run ahead of it. Otherwise returns an empty buffer.
-  [[nodiscard]] Buffer delayed_model() const;
   // Returns the anchor if it must be bitwise identical on all nodes between steps, or else an empty buffer.
   [[nodiscard]] Buffer identical_anchor() const;
-  // Returns whether the last step has ended with the model that stands for a job of sites: a global average
-  // or, for a method that has none, the result of any round.
-  [[nodiscard]] bool has_new_shared_model() const;
   // Copy parameters() from and to the ModelStorage, if the node has both.
   void fetch_model();
   void store_model();
@@ -76,16 +67,6 @@ class Node {
   void step_optimizer();
   // Reports that a script's optimizer has multiplied each tensor by 1 - lr() * decay in this step.
   void count_weight_decay(std::span<const double> decays) { context_.weight_decay.add_step(lr(), decays); }
-  // Sets the weight of the following steps in averages.
-  void set_batch_size(double samples) { context_.batch_size = samples; }
-  // Makes the next step end with a blocking average, if the method averages whole models.
-  void request_average() { context_.schedule.request_average(); }
-  // See the functions of ScheduleState.
-  [[nodiscard]] std::optional<RoundPlan> proposed_plan() { return context_.schedule.state().proposed_plan(); }
-  void follow(long step, const RoundPlan& plan) { context_.schedule.follow(step, plan); }
-  // Returns the steps for which the next round may stay in flight.
-  [[nodiscard]] long delay() const { return context_.schedule.delay(); }
-  [[nodiscard]] long long model_step() const { return context_.model_step; }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
   // Returns whether the node needs the result of this step's update.
@@ -150,12 +131,10 @@ class Node {
   void serialize_local(Archive& archive);
   void serialize_common(Archive& archive);
   [[nodiscard]] long global_rounds() const { return context_.global_rounds; }
-  // Returns a checksum of the state that a blocking or lookahead round leaves identical on all nodes.
-  [[nodiscard]] std::uint32_t shared_checksum();
   // Returns the buffers that the members average to resynchronize.
   [[nodiscard]] std::vector<Buffer> resync_buffers();
   // Stores the averaged buffers. `rounds` is the largest global_rounds() of any member.
-  void finish_resync(long rounds, bool has_missed_steps = false);
+  void finish_resync(long rounds);
   void optimizers_diverged() { context_.schedule.state().optimizers_diverged(); }
 
  private:
@@ -186,7 +165,6 @@ class Node {
   Average* blocking_average_ = nullptr;
   std::vector<double> step_decays_;  // see InnerStep::weight_decays
   DetachedBuffer resync_model_;      // the copy of the parameters that is being averaged
-  long averages_before_ = 0;         // when this step began
   bool in_step_ = false;
   bool must_store_model_ = false;  // the model was fetched from its storage for this step's rounds
   double waited_before_s_ = 0;     // the engine's total wait time when this step began

@@ -117,8 +117,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
   config.is_external = storage->runs_passes();
   config.owns_memory = engine.sends_copies();
   config.in_storage = can_work_in_storage(method, config);
-  const bool measures_from_anchor =
-      config.in_storage && (has_anchor(method) || storage->shared_state() != nullptr);
+  const bool measures_from_anchor = config.in_storage && has_anchor(method);
   config.keeps_reference =
       method.exchanges_models() && !method.looks_ahead &&
       (storage->has_16_bit_tensors(settings.layout) || (storage->checks_updates() && !measures_from_anchor));

@@ -17,8 +17,7 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       buffers(allocate_buffers(method, config, layout, engine)),
       parameters(layout, storage, buffers),
       schedule(method, horizon),
-      weight_decay(layout, method.rescales),
-      model_step(settings.model_step) {}
+      weight_decay(layout, method.rescales) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {
   constexpr std::uint64_t shared = ~std::uint64_t{0};
@@ -37,12 +36,12 @@ double NodeContext::clamped_lr(long step) const {
   return rate > 0 ? std::max(rate, 1e-3 * peak_lr) : 0;
 }
 
-void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent, std::optional<double> inner_lr) const {
+void NodeContext::step_outer(Chunk chunk, Buffer average, Buffer sent) const {
   const Buffer anchor = chunk.of(buffers.anchor);
   thread_local std::vector<Buffer> state;
   state.clear();
   for (const Buffer& buffer : buffers.outer) state.push_back(chunk.of(buffer));
-  method.outer->step({anchor, average, state, inner_lr.value_or(clamped_lr(batch.step)), sent});
+  method.outer->step({anchor, average, state, clamped_lr(batch.step), sent});
   if (!ops::all_finite(anchor)) {
     fail("node {}: the parameters are not finite after `outer` at step {}; lower its learning rate",
          engine.rank(), batch.step);
@@ -97,15 +96,6 @@ void NodeContext::fail_not_finite(std::string_view subject) const {
                            : "the learning rate of `inner`";
   fail("{} {}: {} not finite after step {} at learning rate {}; lower {}",
        storage != nullptr ? "rank" : "node", engine.rank(), subject, batch.step, lr(), advice);
-}
-
-std::optional<double> NodeContext::joining_bytes_per_s() {
-  constexpr double grace_s = 20;
-  if (!config.is_external) return std::nullopt;
-  const std::optional<double> rate = storage->joining_bytes_per_s();
-  if (rate && std::isfinite(*rate)) download = {*rate, engine.now(), download.shared_bytes_per_s};
-  if (engine.now() > download.measured_s + grace_s) download.bytes_per_s = 0;
-  return download.bytes_per_s > 0 ? download.bytes_per_s : rate;
 }
 
 }  // namespace tacit

@@ -29,15 +29,13 @@ struct NodeContext {
   [[nodiscard]] StepKeys keys(Channel channel, long step) const;
   void for_each_buffer(const BufferVisitor& visit) { visit_buffers(method, config, buffers, visit); }
   // Steps the outer optimizer on one chunk. The new model replaces both the anchor and `average`.
-  void step_outer(Chunk chunk, Buffer average, Buffer sent = {}, std::optional<double> inner_lr = {}) const;
+  void step_outer(Chunk chunk, Buffer average, Buffer sent = {}) const;
   // Returns whether an update that started from `before` may be sent, and sets `update_rejected`. Unless the
   // storage checks updates, throws Error if the norm is not finite.
   bool accepts_update(double squared_norm, Buffer before);
   bool accepts_update(const UpdateNorm& norm);
   void reset_inner_state();
   void clear_residuals() const;
-  // Like that of ModelStorage, but an interrupted download gets time to resume.
-  [[nodiscard]] std::optional<double> joining_bytes_per_s();
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.
   void reset_public_copies(Chunk chunk, Buffer model) const;
   // Reports the all-reduced sum of `wait_term` to the schedule.
@@ -49,8 +47,7 @@ struct NodeContext {
   const Horizon horizon;
   Engine& engine;
   ModelStorage* const storage;  // null unless a training script owns the model
-  SharedState* const shared_state = storage != nullptr ? storage->shared_state() : nullptr;
-  double batch_size;  // a step's weight in averages
+  const double batch_size;      // a step's weight in averages
   const BufferConfig config;
   const std::vector<Fragment> fragments;
   NodeBuffers buffers;
@@ -64,15 +61,10 @@ struct NodeContext {
   bool update_rejected = false;  // the storage discarded the current step's update
   PeriodStats stats;
   long phase = 0;
-  // The last rate of a joining site that this node has measured, with its time, and that of the last round.
-  struct {
-    double bytes_per_s = 0, measured_s = 0, shared_bytes_per_s = 0;
-  } download;
   long average_count = 0;     // completed averages of the whole model
   long dropped_steps = 0;     // steps skipped because a gradient was not finite
   long inner_start_step = 0;  // the step at which the inner optimizer's state was last reset
   long global_rounds = 0;     // completed rounds that involved all nodes
-  long long model_step;       // the job's steps that the model of its sites contains
   long back_offs = 0;         // of UpdateScale, since this node started
   double mass = 1;            // push-sum weight
   double peak_lr = 0;         // the highest learning rate so far

@@ -10,8 +10,6 @@
 
 namespace tacit {
 
-class SharedState;
-
 // The result of one local forward and backward pass.
 struct Batch {
   long step = 0;
@@ -42,9 +40,6 @@ struct UpdateNorm {
   std::function<double()> model_squared;  // of the model before the update; it costs a pass
 };
 
-// The checksums of consecutive chunks of a model.
-using Checksums = std::vector<std::uint64_t>;
-
 // Gives a node access to a model that a training script owns.
 class ModelStorage {
  public:
@@ -65,15 +60,8 @@ class ModelStorage {
   // Returns whether the storage holds the state of lookahead rounds; see tacit_storage.run_pass.
   [[nodiscard]] virtual bool runs_passes() const { return false; }
   virtual void run_pass(tacit_pass& /*pass*/) {}
-  // Implements SharedState::checksums, if the storage has tacit_storage.checksums.
-  virtual std::optional<Checksums> shared_checksums(Chunk /*range*/, std::size_t /*chunk_size*/) {
-    return std::nullopt;
-  }
-  // Returns the state from which other sites catch up, if this site has one.
-  [[nodiscard]] virtual SharedState* shared_state() { return nullptr; }
-  // While this site sends its model to a joining one, returns the rate at which that can receive rounds. It
-  // is infinite until it has been measured.
-  [[nodiscard]] virtual std::optional<double> joining_bytes_per_s() const { return std::nullopt; }
+  // Implements tacit_storage.checksum, if the storage has it.
+  virtual std::optional<std::uint64_t> shared_checksum(Chunk /*range*/) { return std::nullopt; }
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
   virtual void report_gradients_finite(bool /*finite*/) {}
 
@@ -104,7 +92,6 @@ struct NodeSettings {
   Horizon horizon;
   ModelStorage* storage = nullptr;  // set if a training script owns the model
   long batch_size = 1;              // may differ between nodes
-  long long model_step = 0;         // of the initial model; see NodeContext
 };
 
 }  // namespace tacit

@@ -1,5 +1,4 @@
 // The parts of Node that handle checkpoints and membership changes.
-#include "kernels/crc32c.h"
 #include "method/node.h"
 
 namespace tacit {
@@ -60,7 +59,6 @@ void Node::load_reusable_state(Archive& archive, const ReusableState& reusable) 
 
 // A training script owns its optimizer's state.
 bool Node::is_resynchronized(BufferKind kind) const {
-  if (shared_state() != nullptr) return false;
   return kind == BufferKind::model || kind == BufferKind::outer_state ||
          (kind == BufferKind::inner_state && context_.storage == nullptr);
 }
@@ -119,32 +117,6 @@ void Node::serialize_local(Archive& archive) {
   archive.scalar("dropped_steps", context_.dropped_steps);
   archive.scalar("global_rounds", context_.global_rounds);
   if (lookahead_) lookahead_->serialize_local(archive);
-  if (!method().has_replayable_rounds()) return;  // otherwise unsent steps outlast a membership change
-  archive.scalar("samples", context_.stats.samples);
-  archive.scalar("lr_sum", context_.stats.lr_sum);
-  context_.weight_decay.serialize(archive);
-}
-
-std::uint32_t Node::shared_checksum() {
-  std::uint32_t sum = 0;
-  const auto add = [&](Buffer buffer) { sum = crc32c(std::as_bytes(buffer.span()), sum); };
-  context_.for_each_buffer([&](const std::string&, BufferKind kind, Buffer& buffer) {
-    const bool is_own = kind == BufferKind::inner_state || (lookahead_ && &buffer == &context_.buffers.x);
-    if (is_resynchronized(kind) && !is_own) add(buffer);
-  });
-  if (SharedState* const shared = shared_state()) {
-    const std::uint64_t of_state = shared->checksum({0, shared->log.elements()});
-    return crc32c(std::as_bytes(std::span(&of_state, 1)), sum);
-  }
-  if (context_.buffers.anchor.size > 0 || !is_in_storage()) return sum;
-  const std::size_t size = context_.layout.size();
-  const DetachedBuffer copy = allocate_detached(std::min(size, context_.parameters.max_chunk_size()));
-  for (std::size_t first = 0; first < size; first += copy.buffer.size) {
-    const Buffer piece = copy.buffer.slice(0, std::min(copy.buffer.size, size - first));
-    context_.storage->fetch(Role::parameters, first, piece);
-    add(piece);
-  }
-  return sum;
 }
 
 // Parameters in storage are averaged in a copy, so that another membership change cannot leave them partly
@@ -152,7 +124,6 @@ std::uint32_t Node::shared_checksum() {
 std::vector<Buffer> Node::resync_buffers() {
   const NodeBuffers& own = context_.buffers;
   std::vector<Buffer> buffers;
-  if (shared_state() != nullptr) return buffers;
   if (lookahead_ || is_in_storage()) {
     const Buffer idle = lookahead_ ? own.anchor : own.received;
     const std::size_t size = context_.layout.size();
@@ -168,14 +139,10 @@ std::vector<Buffer> Node::resync_buffers() {
 
 // The residuals and work of a node that missed a round may already have been applied, or refer to an older
 // model.
-void Node::finish_resync(long rounds, bool has_missed_steps) {
-  // If only the anchors were compared, the parameters may still contain the update of an aborted round.
-  const bool may_differ =
-      is_in_storage() && context_.buffers.anchor.size > 0 && resync_model_.buffer.size == 0;
-  averages_before_ = may_differ && delayed_model().size == 0 ? context_.average_count : -1;
+void Node::finish_resync(long rounds) {
   if (const DetachedBuffer mean = std::exchange(resync_model_, {}); mean.buffer.size > 0)
     context_.parameters.assign(mean.buffer);
-  if (context_.global_rounds != rounds || has_missed_steps) {
+  if (context_.global_rounds != rounds) {
     context_.clear_residuals();
     context_.stats = {};
     context_.weight_decay.clear();

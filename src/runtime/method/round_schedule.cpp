@@ -50,8 +50,7 @@ RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
 
 void RoundSchedule::begin(long step) {
   start_step_ = step;
-  state_ = method_.schedule->start(
-      {horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step, horizon_.has_sites});
+  state_ = method_.schedule->start({horizon_.steps - step, horizon_.steps_per_epoch, horizon_.nodes, step});
   period_ = period();
 }
 
@@ -72,9 +71,6 @@ long RoundSchedule::delay() const {
 StepRounds RoundSchedule::at(long step) {
   StepRounds rounds;
   rounds.due = due(step);
-  if (wants_average_ && (rounds.due == SyncAction::none || rounds.due == SyncAction::parameters))
-    rounds.due = SyncAction::blocking;
-  wants_average_ = false;
   if (rounds.due == SyncAction::gradients) {
     anchor_is_stale_ = method_.schedule->adapts_to_link;
   } else if (anchor_is_stale_) {

@@ -74,10 +74,6 @@ class RoundSchedule {
 
   // Returns the rounds of a step. Must be called once per step, in order.
   StepRounds at(long step);
-  // Makes the next step end with a blocking average, if the method averages whole models.
-  void request_average() {
-    wants_average_ = method_.schedule->averages_parameters && method_.recipe.fragments == 1;
-  }
   // Returns the steps for which the next round stays in flight, unless it blocks.
   [[nodiscard]] long delay() const;
   // Returns the rounds that remain at the end of a run.
@@ -93,11 +89,6 @@ class RoundSchedule {
   // Passes the result of a probe to the schedule, whose decision applies to `step` already.
   void on_probe(long step, const LinkStats& link) {
     state_->on_probe(link);
-    close(step - 1);
-  }
-  // Uses the plan of the coordinator's record from `step` on.
-  void follow(long step, const RoundPlan& plan) {
-    state_->follow(plan);
     close(step - 1);
   }
   // Returns whether `auto` has averaged gradients, which moves the model but not the anchor, since the last
@@ -132,7 +123,6 @@ class RoundSchedule {
   MessagePlan message_;                   // after the last step
   MessagePlan sent_;                      // of the last step
   bool anchor_is_stale_ = false;
-  bool wants_average_ = false;
   PeriodStep change_;
 };
 

@@ -37,7 +37,7 @@ void BatchFingerprint::compare_if_due(Replica& replica, const Engine& engine) {
   if (duplicates.empty()) return;
   warnings_.push_back(fmt::format(
       "ranks {} train on the same batches, which wastes most of their work; give each rank its own data. "
-      "With PyTorch, use a DistributedSampler or site.shard(loader)",
+      "With PyTorch, use a DistributedSampler",
       fmt::join(duplicates, ", ")));
 }
 

@@ -167,7 +167,7 @@ void CollectiveMonitor::warn_if_overdue(const std::vector<int>& late, double wai
   if (waited_s < std::ldexp(first_warning_s, count)) return;
   ++count;
   std::string call = wait_->call;
-  const char* advice = "Every rank must create the site or start the session.";
+  const char* advice = "Every rank must start the session.";
   if (wait_->kind == Kind::call) {
     call += fmt::format(" after step {}", wait_->step);
     advice = "Every rank must make this call after the same step.";

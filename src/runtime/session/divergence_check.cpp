@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
-#include <set>
 #include <utility>
 
 #include "base/error.h"
@@ -28,6 +27,15 @@ bool are_all_equal(std::span<const double> checksums) {
 }
 
 }  // namespace
+
+std::uint64_t model_checksum(std::size_t first, std::span<const float> values) {
+  std::uint64_t sum = 0;
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const std::int64_t bits = std::bit_cast<std::int32_t>(values[i]);
+    sum += (2 * (first + i) + 1) * static_cast<std::uint64_t>(bits);
+  }
+  return sum;
+}
 
 DivergenceCheck::DivergenceCheck(const Context& context, RangeChecksum checksum)
     : context_(context), checksum_(std::move(checksum)) {
@@ -57,65 +65,31 @@ void DivergenceCheck::check_model() {
   send_checksums(std::array{Chunk{0, context_.layout.size()}});
   receive();
   if (are_all_equal(received_)) return;
-  report(std::vector(received_));
-  context_.backend.restart_generation("the sites resynchronize their shared models");
-}
-
-std::vector<std::size_t> DivergenceCheck::report(std::span<const double> checksums) {
-  const std::size_t source = choose_source(checksums);
-  std::vector<std::size_t> minority;
-  for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
-    if (std::isnan(checksums[rank]) || checksums[rank] == checksums[source]) continue;
-    minority.push_back(rank);
-    if (std::cmp_equal(rank, context_.engine.rank())) context_.state.is_diverged = true;
-  }
+  const std::string groups = describe_groups(received_);
   std::string location;
-  bool is_repeated = false;
-  std::exception_ptr interruption;  // a lost peer must not hide the difference
   try {
-    location = locate(checksums);
-    all_gather(context_.state.is_diverged ? context_.state.repairs : 0);
-    is_repeated = std::ranges::max(received_) > 0;
-    all_gather(0);  // a barrier, so that no rank interrupts the others before they have the result
-  } catch (const std::exception&) {
-    interruption = std::current_exception();
+    location = locate();
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): a lost peer must not hide the difference
   }
-  const std::string problem =
-      fmt::format("the shared models differ{}{}: {}. This points to a hardware fault or a bug",
-                  is_repeated ? " again" : "", location, describe_groups(checksums));
-  if (is_repeated || !context_.backend.connects_sites())
-    fail<ErrorKind::other>("{}. Test the machines, and resume all of them from one checkpoint", problem);
-  context_.warnings.push_back(
-      fmt::format("{}. All sites continue with the model of {}", problem, context_.names[source]));
-  if (interruption) std::rethrow_exception(interruption);
-  return minority;
-}
-
-// Returns a rank of the largest group. In a tie, prefers the coordinator, and then the lowest rank.
-std::size_t DivergenceCheck::choose_source(std::span<const double> checksums) const {
-  const auto votes = [&](std::size_t rank) { return std::ranges::count(checksums, checksums[rank]); };
-  auto source = static_cast<std::size_t>(context_.backend.coordinator_rank());
-  for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
-    if (votes(rank) > votes(source)) source = rank;
-  }
-  return source;
+  fail<ErrorKind::other>(
+      "the shared models differ{}: {}. This points to a hardware fault or a bug. Test the machines, and "
+      "resume all of them from one checkpoint",
+      location, groups);
 }
 
 // Compares each tensor, and returns, for example, " in tensor bias and 2 more".
-std::string DivergenceCheck::locate(std::span<const double> checksums) {
+std::string DivergenceCheck::locate() {
   std::vector<Chunk> ranges;
   for (const TensorInfo& tensor : context_.layout.tensors) ranges.push_back({tensor.offset, tensor.size()});
   send_checksums(ranges);
   receive();
   std::vector<std::string> tensors;
   for (std::size_t tensor = 0; tensor < ranges.size(); ++tensor) {
-    std::set<double> distinct;
-    for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
-      if (!std::isnan(checksums[rank])) distinct.insert(received(tensor)[rank]);
-    }
-    if (distinct.size() > 1) tensors.push_back(context_.layout.tensors[tensor].name);
+    if (!are_all_equal(received(tensor))) tensors.push_back(context_.layout.tensors[tensor].name);
   }
-  if (tensors.empty()) tensors.emplace_back("\"outer momentum\"");  // the rest of the shared state
+  send();  // a barrier, so that no rank ends the run before the others have the result
+  receive();
+  if (tensors.empty()) return "";
   std::string location = fmt::format(" in tensor {}", tensors.front());
   if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);
   return location;
@@ -125,12 +99,6 @@ void DivergenceCheck::send_checksums(std::span<const Chunk> ranges) {
   sent_.clear();
   for (const Chunk range : ranges) sent_.push_back(checksum_to_scalar(checksum_(range)));
   send();
-}
-
-void DivergenceCheck::all_gather(double value) {
-  sent_.assign(1, value);
-  send();
-  receive();
 }
 
 void DivergenceCheck::send() {
@@ -157,7 +125,6 @@ std::span<const double> DivergenceCheck::received(std::size_t range) const {
 std::string DivergenceCheck::describe_groups(std::span<const double> checksums) const {
   std::vector<std::string> groups(checksums.size());  // by their first rank
   for (std::size_t rank = 0; rank < checksums.size(); ++rank) {
-    if (std::isnan(checksums[rank])) continue;
     const auto first = std::ranges::find(checksums, checksums[rank]) - checksums.begin();
     std::string& group = groups[static_cast<std::size_t>(first)];
     if (!group.empty()) group += ", ";

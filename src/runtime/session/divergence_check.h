@@ -6,15 +6,18 @@
 #include <string>
 #include <vector>
 
-#include "backends/process_backend.h"
-#include "session/resync.h"
+#include "backends/engine.h"
+#include "method/node_settings.h"
 
 namespace tacit {
 
+// Returns the checksum of a model's elements from `first` on, as tacit_checksum defines it.
+std::uint64_t model_checksum(std::size_t first, std::span<const float> values);
+
 // Compares checksums of the shared model: of one slice every few rounds, and of the whole model at the end.
 // A slice's checksums are read only when the next ones are due, so training does not wait for them. All
-// functions are collective. If the models differ, sites start a new generation, whose Resync repairs the
-// minority. The ranks of other backends all throw the same Error. Lives as long as one engine.
+// functions are collective. If the models differ, all ranks throw the same Error. Lives as long as one
+// engine.
 class DivergenceCheck {
  public:
   // Returns the checksum of a range of this rank's shared model.
@@ -22,12 +25,9 @@ class DivergenceCheck {
 
   // The references must outlive the check.
   struct Context {
-    ProcessBackend& backend;
     Engine& engine;
     const Layout& layout;
     const std::vector<std::string>& names;  // by rank
-    MemberState& state;
-    std::vector<std::string>& warnings;
   };
 
   DivergenceCheck(const Context& context, RangeChecksum checksum);
@@ -37,15 +37,10 @@ class DivergenceCheck {
   void check_slice(long averages, long fragments);
   // Checks the whole model, and waits for the result. Must be called before the engine's run ends.
   void check_model();
-  // Implements DivergenceHandler: warns, and marks this site if it is in the minority. Throws Error instead
-  // if the ranks are not sites, or if one in the minority has been repaired before.
-  std::vector<std::size_t> report(std::span<const double> checksums);
 
  private:
-  [[nodiscard]] std::size_t choose_source(std::span<const double> checksums) const;
-  [[nodiscard]] std::string locate(std::span<const double> checksums);
+  [[nodiscard]] std::string locate();
   void send_checksums(std::span<const Chunk> ranges);
-  void all_gather(double value);
   void send();
   void receive();
   [[nodiscard]] std::span<const double> received(std::size_t range) const;

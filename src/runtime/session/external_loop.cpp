@@ -4,13 +4,11 @@
 #include <cmath>
 
 #include "base/error.h"
-#include "base/system.h"
 
 namespace tacit {
 
 ExternalLoop::ExternalLoop(const LoopSettings& settings, Backend& backend, ModelStorage& storage)
     : run_(settings, backend, storage) {
-  record_.ended_by = -1;
   run_until_script();
 }
 
@@ -44,7 +42,6 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   fingerprint_.add(batch.loss);
   run_.events = {};
   ready_gradients_.clear();
-  if (run_.method.connects_sites() && !report_) describe_batch(StepReport().batch);
   if (run_.has_ended()) return false;
   if (run_.progress.begin_step(batch)) {
     run_.attempt([this] { submit_batch(); });
@@ -97,77 +94,10 @@ bool ExternalLoop::end_step() {
   return run_.guarded.take_state_reset();
 }
 
-void ExternalLoop::expect_site_between_steps() const {
-  run_.throw_if_failed();
-  if (!run_.method.connects_sites() || stage() != Stage::between_steps)
-    fail<ErrorKind::call_order>("only a running site can make this call, and only between steps");
-}
-
-void ExternalLoop::describe_batch(const tacit_batch& batch) {
-  expect_site_between_steps();
-  if (report_) fail<ErrorKind::call_order>("a site describes its batch once, before its first step");
-  validate_batch(batch);
-  report_ = {.batch = batch};
-  run_.events.was_replaced = false;
-  run_until_script();
-}
-
-tacit_record ExternalLoop::record() const {
-  tacit_record result = record_;
-  result.step = run_.progress.step();
-  return result;
-}
-
-bool ExternalLoop::has_new_shared_model() const {
-  return stage() == Stage::between_steps && run_.is_connected() && run_.node()->has_new_shared_model();
-}
-
-bool ExternalLoop::wait(double seconds) {
-  expect_site_between_steps();
-  bool has_changed = !run_.is_connected();
-  run_.attempt([&] {
-    try {
-      run_.backend.await_membership_change(seconds);
-    } catch (const MembershipChanged&) {
-      has_changed = true;
-    }
-  });
-  return has_changed;
-}
-
-void ExternalLoop::poll() {
-  expect_site_between_steps();
-  run_.events.was_restored = false;
-  run_.events.was_replaced = false;
-  run_.attempt([this] { run_.backend.await_membership_change(0); });
-  if (!run_.is_connected()) run_until_script();
-}
-
-// Gives a site that has almost joined the chance to receive the final model.
-void ExternalLoop::finish_uploads() {
-  constexpr double patience_s = 30;
-  constexpr double poll_s = 0.02;
-  const double until_s = monotonic_seconds() + patience_s;
-  const auto admit = [this] {
-    run_.backend.defer_joins(false);
-    run_.transfers.serve();
-    run_.backend.await_membership_change(poll_s);
-  };
-  do {
-    if (!run_.attempt(admit)) run_until_script();
-  } while (run_.transfers.is_worth_waiting(until_s));
-}
-
-const Summary& ExternalLoop::end(SiteState state) {
+const Summary& ExternalLoop::end() {
   if (stage() == Stage::updating || stage() == Stage::round_started)
     fail<ErrorKind::call_order>("a step has begun; end it first");
-  const long final_step = run_.progress.step();
-  if (stage() != Stage::ended && run_.method.connects_sites()) {
-    report_ = {.state = state, .batch = report_.value_or(StepReport()).batch};
-    if (!run_.is_connected()) run_until_script();
-    if (state != SiteState::leaving) finish_uploads();
-  }
-  run_.progress.end(final_step);
+  run_.progress.end();
   if (stage() != Stage::ended) {
     run_.collectives.end();
     run_.attempt([this] {
@@ -181,7 +111,6 @@ const Summary& ExternalLoop::end(SiteState state) {
 }
 
 bool ExternalLoop::request_leave() {
-  if (run_.method.connects_sites()) end(SiteState::leaving);
   run_.stop.raise();
   return stage() == Stage::ended;
 }
@@ -222,13 +151,9 @@ void ExternalLoop::run_synchronizer() {
   for (;;) {
     synchronizer().begin_phase();
     switch (synchronizer().poll()) {
-      case Synchronizer::Need::report:
-        if (!submit_report()) return;
-        break;
       case Synchronizer::Need::batch:
         prepare_batch();
         if (divergence) divergence->check_slice(run_.node()->average_count(), run_.method.recipe.fragments);
-        run_.transfers.serve();
         stage_ = Stage::between_steps;
         if (!run_.progress.is_out_of_data()) return;
         run_.poll_interrupt();
@@ -242,44 +167,19 @@ void ExternalLoop::run_synchronizer() {
         break;
       case Synchronizer::Need::messages: break;
       case Synchronizer::Need::nothing:
-        record_.model_step = run_.node()->model_step();
         if (!run_.progress.is_out_of_data()) run_.progress.set_step(synchronizer().step());
-        // The job is not over if its last site leaves, so joining sites must keep looking for it.
-        if (report_ && report_->state == SiteState::leaving) run_.transfers.take_uploads().clear();
         return run_.finish();
     }
   }
-}
-
-// Returns false if the script has yet to describe its batch.
-bool ExternalLoop::submit_report() {
-  run_.backend.set_has_model(true);
-  const bool trains = !report_ || report_->state == SiteState::training;
-  while (trains && run_.backend.nodes() < run_.settings.min_sites) run_.backend.await_membership_change(1);
-  if (report_) {
-    synchronizer().submit_report(*report_);
-  } else {
-    prepare_batch();
-  }
-  return report_.has_value();
 }
 
 // A joining rank starts one step behind the others, so that its script's calls between steps line up with
 // theirs.
 void ExternalLoop::prepare_batch() {
   ScriptRun::Generation& current = run_.generation();
-  run_.backend.set_has_model(true);
   const long step = synchronizer().step();
   run_.progress.set_step(step);
-  if (run_.method.connects_sites()) {
-    run_.progress.set_script_step(step);  // a site's script follows the step of its record
-    record_ = synchronizer().record().view_of(run_.backend.first_rank());
-    record_.coordinator = run_.backend.coordinator_rank();
-  } else {
-    run_.progress.agree_on_averages(current.replica, run_.backend.generation());
-  }
-  record_.model_step = run_.node()->model_step();
-  if (synchronizer().take_model_replacement()) run_.events.was_replaced = true;
+  run_.progress.agree_on_averages(current.replica, run_.backend.generation());
   const bool is_first = !run_.progress.has_started();
   if (is_first) {
     run_.progress.set_script_step(run_.backend.generation() == 1 ? step : std::max(step - 1, 0L));

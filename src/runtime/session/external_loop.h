@@ -46,13 +46,6 @@ class ExternalLoop {
   // See tacit_set_weight_decay.
   void set_weight_decays(std::span<const double> decays);
 
-  // The following functions are for sites, between steps; see tacit.h.
-  void describe_batch(const tacit_batch& batch);
-  [[nodiscard]] tacit_record record() const;
-  [[nodiscard]] bool wait(double seconds);
-  void poll();
-  [[nodiscard]] bool has_new_shared_model() const;
-
   // Runs `call`, and repeats it if a membership change interrupts it. Its errors do not end the run.
   void call_between_steps(const char* operation, const std::function<void()>& call);
   // Throws Error if the next step's gradients may be in flight.
@@ -60,9 +53,9 @@ class ExternalLoop {
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
   // Throws Error if their shared models differ.
-  const Summary& end(SiteState state = SiteState::out_of_data);
+  const Summary& end();
   // Asks to leave a run that may continue without this rank. Returns true once the other ranks have received
-  // its updates; until then the script must keep making steps, unless it is a site.
+  // its updates; until then the script must keep making steps.
   bool request_leave();
 
  private:
@@ -71,15 +64,12 @@ class ExternalLoop {
   [[nodiscard]] Stage stage() const { return run_.has_ended() ? Stage::ended : stage_; }
   [[nodiscard]] Synchronizer& synchronizer() { return *run_.generation().synchronizer; }
   void expect_next_step(const LoopBatch& batch) const;
-  void expect_site_between_steps() const;
   void run_until_script();
   void run_synchronizer();
-  [[nodiscard]] bool submit_report();
   void prepare_batch();
   void submit_batch();
   void skip_batch();
   void publish_membership();
-  void finish_uploads();
 
   ScriptRun run_;
   BatchFingerprint fingerprint_{run_.progress, run_.log.warnings()};
@@ -87,8 +77,6 @@ class ExternalLoop {
   Stage stage_ = Stage::between_steps;
   double step_s_ = 0;                  // see `set_step_time`
   std::vector<double> weight_decays_;  // by tensor, or empty
-  std::optional<StepReport> report_;   // of a site, once it has described its batch
-  tacit_record record_{};
 };
 
 }  // namespace tacit

@@ -1,23 +1,11 @@
 #include "session/guarded_storage.h"
 
-#include "method/shared_state.h"
+#include "session/divergence_check.h"
 
 namespace tacit {
 
 bool GuardedStorage::runs_passes() const {
-  const bool is_supported = context_.method.connects_sites() || context_.settings.has_own_network;
-  return is_supported && context_.method.looks_ahead && storage_.runs_passes();
-}
-
-void GuardedStorage::create_shared_state() {
-  if (runs_passes()) {
-    if (!context_.method.connects_sites()) load_shared_model();  // it is that of rank 0
-    shared_ = std::make_unique<LookaheadState>(*this, context_.settings.layout.size(),
-                                               context_.settings.model_step);
-  } else if (context_.method.has_replayable_rounds() && !context_.method.looks_ahead) {
-    shared_ = std::make_unique<AveragedState>(*this, context_.method, context_.settings.layout,
-                                              context_.settings.model_step);
-  }
+  return context_.settings.has_own_network && context_.method.looks_ahead && storage_.runs_passes();
 }
 
 void GuardedStorage::begin_generation(Engine& engine, const std::vector<std::string>& names) {
@@ -44,23 +32,28 @@ void GuardedStorage::return_gradient(Buffer gradient) {
 
 void GuardedStorage::run_pass(tacit_pass& pass) {
   storage_.run_pass(pass);
-  if (context_.method.connects_sites()) {
-    shared_->log.record(pass);
-    context_.transfers.after_pass();
-  } else if (pass.kind == TACIT_PASS_COMMIT) {  // synchronous training has ended
-    needs_average_ = true;
-  }
+  if (pass.kind == TACIT_PASS_COMMIT) needs_average_ = true;  // synchronous training has ended
 }
 
 void GuardedStorage::load_shared_model() {
+  if (!runs_passes()) return;
   tacit_pass pass{};
   pass.kind = TACIT_PASS_RESET;
   storage_.run_pass(pass);
 }
 
 std::uint64_t GuardedStorage::checksum_of(const Node& node, Chunk range) {
-  if (runs_passes()) return shared_->checksum(range);
-  return model_checksum(range.offset, range.of(node.identical_anchor()).span());
+  if (!runs_passes()) return model_checksum(range.offset, range.of(node.identical_anchor()).span());
+  if (const auto sum = storage_.shared_checksum(range)) return *sum;
+  constexpr std::size_t max_piece_size = 1 << 18;
+  std::uint64_t sum = 0;
+  std::vector<float> piece;
+  for (std::size_t done = 0; done < range.size; done += piece.size()) {
+    piece.resize(std::min(max_piece_size, range.size - done));
+    storage_.fetch(Role::parameters, range.offset + done, buffer_of(piece));
+    sum += model_checksum(range.offset + done, piece);
+  }
+  return sum;
 }
 
 void GuardedStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {
@@ -111,8 +104,7 @@ bool GuardedStorage::accepts_update(const UpdateNorm& norm) {
   }
   constexpr long patience = 32;  // steps
   const ScriptProgress& progress = context_.progress;
-  const bool trains = !context_.method.connects_sites() && !progress.is_out_of_data() &&
-                      progress.batch().usable && progress.batch().lr > 0 &&
+  const bool trains = !progress.is_out_of_data() && progress.batch().usable && progress.batch().lr > 0 &&
                       context_.backend.generation() == 1;
   if (trains && progress.batches() >= patience && !guard_->has_seen_update() && !warned_of_no_updates_) {
     warned_of_no_updates_ = true;

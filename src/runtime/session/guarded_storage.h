@@ -5,8 +5,8 @@
 #include <optional>
 
 #include "method/node.h"
+#include "session/loop_settings.h"
 #include "session/script_progress.h"
-#include "session/site_transfers.h"
 #include "session/update_guard.h"
 
 namespace tacit {
@@ -16,10 +16,9 @@ struct StepEvents {
   bool all_finite = true;  // of all ranks' gradients, if the step has exchanged them
   bool has_new_gradients = false;
   bool was_restored = false;  // this rank's update has been discarded
-  bool was_replaced = false;  // by the model of a joining site
 };
 
-// Forwards to the script's storage, and adds the UpdateGuard and a site's SharedState.
+// Forwards to the script's storage, and adds the UpdateGuard.
 class GuardedStorage final : public ModelStorage {
  public:
   // The references must outlive the storage.
@@ -28,15 +27,14 @@ class GuardedStorage final : public ModelStorage {
     const Method& method;
     const Backend& backend;
     const ScriptProgress& progress;
-    SiteTransfers& transfers;
     StepEvents& events;
     std::vector<std::string>& warnings;
   };
 
   GuardedStorage(ModelStorage& storage, const Context& context) : storage_(storage), context_(context) {}
 
-  // Creates the shared state from the script's model, if the method has one.
-  void create_shared_state();
+  // If the storage holds the shared model, makes that the script's model.
+  void load_shared_model();
   // Guards the updates that are sent through this engine. `names` are by rank.
   void begin_generation(Engine& engine, const std::vector<std::string>& names);
   // Collective, before each step: repairs corrupt replicas if the last step had an unusable gradient.
@@ -59,13 +57,6 @@ class GuardedStorage final : public ModelStorage {
   bool is_direct() const override { return storage_.is_direct(); }
   bool runs_passes() const override;
   void run_pass(tacit_pass& pass) override;
-  std::optional<Checksums> shared_checksums(Chunk range, std::size_t chunk_size) override {
-    return storage_.shared_checksums(range, chunk_size);
-  }
-  SharedState* shared_state() override { return shared_.get(); }
-  std::optional<double> joining_bytes_per_s() const override {
-    return context_.transfers.joining_bytes_per_s();
-  }
   void fetch_row_moments(std::size_t tensor, Vec moments) override {
     storage_.fetch_row_moments(tensor, moments);
   }
@@ -80,11 +71,9 @@ class GuardedStorage final : public ModelStorage {
 
  private:
   void repair(Replica& replica);
-  void load_shared_model();
 
   ModelStorage& storage_;
   const Context context_;
-  std::unique_ptr<SharedState> shared_;
   std::optional<UpdateGuard> guard_;
   const Replica::Snapshot* substitute_ = nullptr;
   double final_weight_ = 0;

@@ -4,7 +4,6 @@
 #include <functional>
 #include <optional>
 
-#include "session/model_transfer.h"
 #include "session/run_config.h"
 
 namespace tacit {
@@ -25,10 +24,7 @@ struct LoopSettings {
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   int threads = 1;                               // for passes over the parameters
-  long long model_step = 0;                      // the job's steps that a site's model contains
-  int min_sites = 1;                             // a site waits while its job has fewer
-  std::optional<long> resumed_step = {};         // a site's first step, or that up to which the log is kept
-  std::function<void(const ModelDownload::Progress&)> on_download = {};  // called before `interrupted`
+  std::optional<long> resumed_step = {};         // the step up to which the log is kept
 };
 
 }  // namespace tacit

@@ -2,11 +2,9 @@
 
 #include <algorithm>
 #include <cmath>
-#include <set>
 #include <utility>
 
 #include "base/error.h"
-#include "kernels/crc32c.h"
 #include "method/node_buffers.h"
 
 namespace tacit {
@@ -39,7 +37,6 @@ class ScalarArchive final : public Archive {
 
 constexpr std::size_t max_common_scalars = 64;                  // schedules need about a dozen
 constexpr std::size_t max_segment_size = std::size_t{1} << 23;  // bounds the engine's scratch memory
-constexpr std::size_t max_streamed_size = std::size_t{1} << 22;
 
 }  // namespace
 
@@ -68,21 +65,6 @@ bool Resync::next(long step) {
         .completed_generation = static_cast<double>(state.log->completed),
         .last = state.last,
         .previous = state.previous};
-    if (method_.connects_sites()) {
-      own_.has_model = 1;
-      own_.model_step = static_cast<double>(node_.model_step());
-      own_.joined = state.joined ? 1 : 0;
-      own_.checksum = node_.shared_checksum();
-      own_.shared_checksum = comparable_checksum();
-      own_.is_diverged = state.is_diverged ? 1 : 0;
-      local_.state.is_resyncing = true;
-    }
-    if (shared_ != nullptr) {
-      own_.version_id = static_cast<double>(shared_->log.version().id);
-      // A joining site reports its step from before the download, which lacks the rest of the job's state.
-      node_.set_model_step(shared_->log.version().step);
-      if (!state.joined) own_.model_step = static_cast<double>(node_.model_step());
-    }
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
     std::ranges::copy(std::as_bytes(std::span(reports_)),
                       std::as_writable_bytes(std::span(report_scalars_)).begin());
@@ -93,9 +75,6 @@ bool Resync::next(long step) {
     read_reports();
     post({}, common_scalars_);
   } else if (!average(round_ - 2)) {
-    local_.state.is_resyncing = false;
-    if (local_.state.is_diverged) ++local_.state.repairs;
-    local_.state.is_diverged = false;
     return false;
   }
   ++round_;
@@ -110,14 +89,10 @@ void Resync::read_reports() {
   for (const Report& report : reports_)
     interrupted_generation = std::max(interrupted_generation, report.completed_generation);
   newest_ = &*std::ranges::max_element(reports_, {}, precedence);
-  if (newest_->joined != 0 && newest_->model_step == 0)
-    fail<ErrorKind::peer_lost>("all sites that held the job's model left before this site had received it");
-  if (method_.connects_sites()) check_states();
   bool models_agree = method_.recipe.group_size == 1;
   const Report* leader = nullptr;
   for (const Report& report : reports_) {
-    const bool is_same = report.checksum == newest_->checksum;
-    models_agree = models_agree && (method_.connects_sites() ? is_same : is_up_to_date(report));
+    models_agree = models_agree && is_up_to_date(report);
     if (is_up_to_date(report) && (leader == nullptr || report.step > leader->step)) leader = &report;
   }
   if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
@@ -126,10 +101,7 @@ void Resync::read_reports() {
     ScalarArchive all(common_scalars_, false);
     local_.common(all);
   }
-  const bool has_joiner = std::ranges::count(reports_, 1, &Report::joined) > 0;
-  if (has_joiner) node_.end_download();
-  if (models_agree && !(shared_ != nullptr && has_joiner)) return;  // a download lacks the model's buffers
-  if (shared_ != nullptr) collect_missed_rounds();
+  if (models_agree) return;
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)
       to_average_.push_back(buffer.slice(first, std::min(max_segment_size, buffer.size - first)));
@@ -139,31 +111,6 @@ void Resync::read_reports() {
       buffer_over(engine_.memory(local_.model_buffers.size_bytes()), local_.model_buffers.size());
   ops::write(local_.model_buffers, model_buffers_);
   to_average_.push_back(model_buffers_);
-}
-
-double Resync::comparable_checksum() const {
-  if (local_.state.joined || local_.state.is_diverged) return unknown;
-  if (shared_ != nullptr) return own_.checksum;
-  // Only an anchor that changes together with the count of rounds can be compared within a step.
-  if (local_.state.is_resyncing || method_.looks_ahead || method_.schedule->averages_gradients)
-    return unknown;
-  return crc32c(std::as_bytes(node_.identical_anchor().span()));
-}
-
-// Marks the diverged sites, so that their states neither replace the others nor are averaged with them.
-void Resync::check_states() {
-  std::vector<double> checksums;
-  std::set<double> distinct;
-  for (const Report& report : reports_) {
-    const bool is_current =
-        shared_ != nullptr ? report.version_id == newest_->version_id : is_up_to_date(report);
-    checksums.push_back(is_current ? report.shared_checksum : unknown);
-    if (!std::isnan(checksums.back())) distinct.insert(checksums.back());
-  }
-  if (distinct.size() <= 1) return;
-  if (!local_.on_divergence) fail<ErrorKind::other>("the shared models differ after the same rounds");
-  for (const std::size_t rank : local_.on_divergence(checksums)) reports_[rank].is_diverged = 1;
-  newest_ = &*std::ranges::max_element(reports_, {}, precedence);
 }
 
 // Starts averaging the segment with this index. Returns false once all are done.
@@ -176,91 +123,9 @@ bool Resync::average(std::size_t index) {
     post(to_average_[index], {}, is_up_to_date(own_) ? 1.0 : 0.0);
     return true;
   }
-  if (common_scalars_.size() > max_common_scalars) {
-    index -= to_average_.size();
-    if (log_suffices() ? forward_rounds(index) : stream_state(index)) return true;
-  }
   if (model_buffers_.size > 0) ops::copy(model_buffers_, buffer_of(local_.model_buffers));
-  const bool has_missed_steps = shared_ != nullptr && node_.model_step() > model_step_before_;
-  if (!to_average_.empty() || method_.connects_sites())
-    node_.finish_resync(std::lround(newest_->global_rounds), has_missed_steps || own_.is_diverged != 0);
-  if (shared_ != nullptr) {
-    shared_->install(own_.checksum != newest_->checksum ? streamed_.buffer : Buffer{},
-                     {static_cast<std::uint64_t>(newest_->version_id), node_.model_step()});
-  }
-  if (newest_->joined != 0 && newest_->model_step > own_.model_step) local_.state.is_replaced = true;
+  if (!to_average_.empty()) node_.finish_resync(std::lround(newest_->global_rounds));
   return false;
-}
-
-// Appends the bytes that each rank has missed to the common scalars, or 0 if the newest state must be sent.
-void Resync::collect_missed_rounds() {
-  const std::size_t broadcast_bytes = sizeof(float) * std::max(max_streamed_size, shared_->log.elements());
-  common_scalars_.resize(max_common_scalars + reports_.size());
-  for (std::size_t rank = 0; &own_ == newest_ && rank < reports_.size(); ++rank) {
-    const auto rounds = shared_->log.since(static_cast<std::uint64_t>(reports_[rank].version_id));
-    if (!rounds || reports_[rank].is_diverged != 0 || reports_[rank].checksum == own_.checksum) continue;
-    if (missed_rounds_.size() > broadcast_bytes) return;
-    for (const RoundLog::Entry& entry : *rounds) {
-      missed_rounds_.insert(missed_rounds_.end(), entry.bytes->begin(), entry.bytes->end());
-      common_scalars_[max_common_scalars + rank] += static_cast<double>(entry.bytes->size());
-    }
-    recipients_.push_back(static_cast<int>(rank));
-    ends_.push_back(missed_rounds_.size());
-  }
-}
-
-bool Resync::log_suffices() const {
-  for (std::size_t rank = 0; rank < reports_.size(); ++rank) {
-    if (reports_[rank].checksum != newest_->checksum && common_scalars_[max_common_scalars + rank] == 0)
-      return false;
-  }
-  return true;
-}
-
-// The sender can finish only in the phase after the others have read its messages. Returns false in that one.
-bool Resync::forward_rounds(std::size_t phase) {
-  if (phase == 0) {
-    send_missed_rounds();
-  } else if (phase == 1) {
-    for (const Message& message : forwarding_.wait()) replay_rounds(message.bytes);
-    forwarding_.release();
-  } else {
-    forwarding_.wait_sent();
-  }
-  return forwarding_.is_open();
-}
-
-void Resync::send_missed_rounds() {
-  if (own_.checksum != newest_->checksum) {
-    senders_ = {static_cast<int>(newest_ - reports_.data())};
-    sizes_ = {static_cast<std::size_t>(
-        common_scalars_[max_common_scalars + static_cast<std::size_t>(engine_.rank())])};
-  }
-  const auto tag = static_cast<long>(round_);
-  forwarding_ = engine_.exchange(
-      {Channel::user, tag, {{}, missed_rounds_, {}}, recipients_, senders_, 0, ends_, sizes_});
-}
-
-void Resync::replay_rounds(ByteView bytes) {
-  while (!bytes.empty()) shared_->replay(bytes, {});
-  // Between members, either copy may be the corrupt one. Both keep theirs, for the divergence check to
-  // compare.
-  const bool are_members = own_.joined == 0 && newest_->joined == 0;
-  if (!are_members && node_.shared_checksum() != newest_->checksum)
-    fail<ErrorKind::peer_lost>("its shared model differs from the other sites' after the same rounds");
-}
-
-// Starts to broadcast a segment of the newest state. Returns false once all are done. A site that has that
-// state already touches the memory of only one segment.
-bool Resync::stream_state(std::size_t index) {
-  const std::size_t size = shared_->log.elements(), first = index * max_streamed_size;
-  if (first >= size) return false;
-  if (index == 0) streamed_ = allocate_detached(size);
-  const Buffer segment = streamed_.buffer.slice(own_.checksum != newest_->checksum ? first : 0,
-                                                std::min(max_streamed_size, size - first));
-  if (&own_ == newest_) shared_->read(first, segment);
-  post(segment, {}, &own_ == newest_ ? 1 : 0);
-  return true;
 }
 
 // The record includes the changes of generations that no rank has completed.

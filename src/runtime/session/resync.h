@@ -37,20 +37,12 @@ struct MemberState {
   Interruption previous;         // of the generation that `last` started from
   MembershipLog* log = nullptr;  // null in the first generation
   bool joined = false;           // has joined and has not been resynchronized yet
-  bool is_replaced = false;      // by the model of a joining site; the script's loop resets this
-  bool is_resyncing = false;     // stays set after an interruption, which may leave buffers partly averaged
-  bool is_diverged = false;      // the next resynchronization replaces this site's shared state
-  int repairs = 0;               // how often that has happened
 };
-
-// Takes checksums of the shared state by rank, with NaN for the ranks that cannot be compared. Returns the
-// ranks whose state must be replaced. All ranks call it together.
-using DivergenceHandler = std::function<std::vector<std::size_t>(std::span<const double> checksums)>;
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the
 // rounds they completed, or may be new. All continue from the furthest step and its schedule state. If their
 // models may differ, they are averaged over the ranks that completed the most global rounds; the other ranks
-// take part with weight zero. Sites that have a SharedState receive the rounds that they have missed.
+// take part with weight zero.
 class Resync {
  public:
   struct Local {
@@ -60,8 +52,6 @@ class Resync {
     // Optional. Called with the record to log, once all ranks have reported and before any can continue, so
     // that the change is logged even if this rank fails next.
     std::function<void(const MembershipChange&)> on_reported;
-    // Called if sites hold different states after the same rounds. If it is empty, that is an error.
-    const DivergenceHandler& on_divergence;
   };
   Resync(const Method& method, Node& node, Engine& engine, Local local);
 
@@ -74,32 +64,20 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
-    double model_step = 0, joined = 0, checksum = 0, version_id = 0;  // of sites
-    double shared_checksum = 0;  // of what is equal on sites after the same rounds, or NaN
-    double is_diverged = 0;
     MemberState::Interruption last, previous;
   };
 
-  // Orders the ranks' models by how advanced they are. A joining site may bring a newer one than the job's.
+  // Orders the ranks' models by how advanced they are.
   [[nodiscard]] static auto precedence(const Report& report) {
-    return std::tuple(report.has_model, report.model_step, -report.joined, -report.is_diverged,
-                      report.global_rounds);
+    return std::tuple(report.has_model, report.global_rounds);
   }
   [[nodiscard]] bool is_up_to_date(const Report& report) const {
     return precedence(report) == precedence(*newest_);
   }
   void post(Buffer buffer, std::span<double> scalars, double weight = 1);
   void read_reports();
-  [[nodiscard]] double comparable_checksum() const;
-  void check_states();
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
-  void collect_missed_rounds();
-  [[nodiscard]] bool log_suffices() const;
-  bool forward_rounds(std::size_t phase);
-  void send_missed_rounds();
-  void replay_rounds(ByteView bytes);
-  bool stream_state(std::size_t index);
 
   const Method& method_;
   Node& node_;
@@ -110,16 +88,9 @@ class Resync {
   std::vector<double> report_scalars_, common_scalars_;  // all-reduce buffers
   const Report* newest_ = nullptr;                       // of the highest precedence
   std::vector<Buffer> to_average_;                       // averaged one at a time
-  SharedState* const shared_ = node_.shared_state();
-  const long long model_step_before_ =
-      node_.model_step();    // without rounds that an interrupted Resync replayed
-  DetachedBuffer streamed_;  // a copy of the newest one
-  Bytes missed_rounds_;      // on the newest rank, for all others
-  std::vector<int> recipients_, senders_;
-  std::vector<std::size_t> ends_, sizes_;
   Buffer model_buffers_;
   std::size_t round_ = 0;
-  Request request_, forwarding_;
+  Request request_;
 };
 
 }  // namespace tacit

@@ -37,14 +37,13 @@ void RunConfig::set_options(const RunOptions& requested) {
 }
 
 void RunConfig::rendezvous() const {
-  std::vector<ConfigEntry> entries = {
-      {"version", TACIT_VERSION},
-      {"task", info.task},
-      {"parameters", std::to_string(info.parameters)},
-      {"nodes", backend.connects_sites() ? "any" : std::to_string(info.nodes)},
-      {"steps", std::to_string(options.steps)},
-      {"log_every", std::to_string(options.effective_log_every())},
-      {"eval_every", std::to_string(options.eval_every)}};
+  std::vector<ConfigEntry> entries = {{"version", TACIT_VERSION},
+                                      {"task", info.task},
+                                      {"parameters", std::to_string(info.parameters)},
+                                      {"nodes", std::to_string(info.nodes)},
+                                      {"steps", std::to_string(options.steps)},
+                                      {"log_every", std::to_string(options.effective_log_every())},
+                                      {"eval_every", std::to_string(options.eval_every)}};
   for (const RecipeKey& key : recipe_keys()) {
     if (key.name != "description") entries.push_back({std::string(key.name), get(method.recipe, key)});
   }

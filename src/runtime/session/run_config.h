@@ -70,8 +70,6 @@ struct ModelInfo {
   long batch_size = 0;       // examples or tokens; 0: unknown
   long steps_per_epoch = 0;  // 0: no epochs
   bool has_accuracy = false;
-  long long model_step = 0;  // see NodeSettings
-  long first_step = 0;       // of a resumed site
 };
 
 struct RunConfig {
@@ -82,9 +80,7 @@ struct RunConfig {
   void set_options(const RunOptions& requested);
   // Collective: connects the processes. Throws Error if their configurations differ.
   void rendezvous() const;
-  [[nodiscard]] Horizon horizon() const {
-    return {options.steps, model.steps_per_epoch, backend.nodes(), 0, method.connects_sites()};
-  }
+  [[nodiscard]] Horizon horizon() const { return {options.steps, model.steps_per_epoch, backend.nodes()}; }
 
   const Method& method;
   Backend& backend;

@@ -76,8 +76,7 @@ void save(ExternalLoop& loop, const std::filesystem::path& file) {
 bool load(ExternalLoop& loop, const std::filesystem::path& file) {
   ScriptRun& run = loop.run();
   loop.expect_no_gradients();
-  if (run.guarded.shared_state() != nullptr)
-    fail<ErrorKind::call_order>("a site resumes from its shared model; load that before it starts");
+  if (run.guarded.runs_passes()) fail<ErrorKind::call_order>("the storage holds the method's state itself");
   bool has_voted = false, is_partly_loaded = false, is_foreign = false;
   const StateVisitor load = [&](Archive& archive) {
     ScriptRun::Generation& current = run.generation();
@@ -133,8 +132,8 @@ void average(ExternalLoop& loop) {
   loop.call_between_steps("average the model", [&] {
     ScriptRun::Generation& current = run.generation();
     // With a shared model, only running statistics differ between ranks.
-    const bool communicates = !run.progress.skips_average() && !run.method.connects_sites() &&
-                              (!run.method.looks_ahead || run.settings.statistics.size() > 0);
+    const bool communicates =
+        !run.progress.skips_average() && (!run.method.looks_ahead || run.settings.statistics.size() > 0);
     if (communicates) expect_all_ranks(run, "averaging the model");
     Node& node = *run.node();
     const Replica::Snapshot own =
@@ -149,18 +148,6 @@ void average(ExternalLoop& loop) {
     current.own_model = own;
     run.progress.count_average();
     if (node.shared_model().size > 0) run.storage.put(Role::parameters, 0, node.shared_model());
-  });
-}
-
-void copy_shared_model(ExternalLoop& loop, Buffer to) {
-  ScriptRun& run = loop.run();
-  if (!run.method.connects_sites()) fail<ErrorKind::call_order>("only a site can copy the shared model");
-  if (to.size != run.settings.layout.size())
-    fail<ErrorKind::invalid_argument>("the model has {} parameters, not {}", run.settings.layout.size(),
-                                      to.size);
-  loop.call_between_steps("copy the shared model", [&] {
-    const Buffer shared = run.node()->delayed_model();
-    shared.size > 0 ? ops::copy(shared, to) : run.storage.fetch(Role::parameters, 0, to);
   });
 }
 

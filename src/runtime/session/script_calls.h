@@ -11,9 +11,6 @@ namespace tacit::script {
 void average(ExternalLoop& loop);
 // Undoes `average` on this rank.
 void restore(ExternalLoop& loop);
-// On a site, copies the shared model. Does not communicate.
-void copy_shared_model(ExternalLoop& loop, Buffer to);
-
 // Writes this rank's state, including its parameters.
 void save(ExternalLoop& loop, const std::filesystem::path& file);
 // Collective. Returns whether any rank has loaded another's state; all then reset their own. No rank changes

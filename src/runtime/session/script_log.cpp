@@ -17,12 +17,6 @@ void ScriptLog::on_start(const RunInfo& info) {
   if (generation_ > 1) summary_.info.warnings.clear();  // another rank has reported them
 }
 
-void ScriptLog::on_membership_change(const MembershipChange& change) {
-  if (!backend_.connects_sites()) return warn(describe(change));
-  const std::size_t sites = change.members.size();
-  warn(fmt::format("{}; continuing with {} site{}", change.reason, sites, sites == 1 ? "" : "s"));
-}
-
 void ScriptLog::on_finish(const Summary& summary) {
   std::vector<std::string> warnings = std::move(summary_.info.warnings);
   summary_ = summary;

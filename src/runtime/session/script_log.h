@@ -3,7 +3,6 @@
 
 #include <optional>
 
-#include "backends/backend.h"
 #include "session/run_directory.h"
 
 namespace tacit {
@@ -11,8 +10,8 @@ namespace tacit {
 // Keeps the summary that the script reads up to date, and owns the run's files.
 class ScriptLog final : public Sink {
  public:
-  // The references must outlive the log. `generation` is the one that the script sees.
-  ScriptLog(const Backend& backend, const long& generation) : backend_(backend), generation_(generation) {}
+  // `generation` is the one that the script sees, and must outlive the log.
+  explicit ScriptLog(const long& generation) : generation_(generation) {}
 
   [[nodiscard]] const Summary& summary() const { return summary_; }
   [[nodiscard]] std::vector<std::string>& warnings() { return summary_.info.warnings; }
@@ -26,11 +25,10 @@ class ScriptLog final : public Sink {
   void on_start(const RunInfo& info) override;
   void on_metrics(const LogRecord& record) override { summary_.last = record; }
   void on_warning(const Warning& warning) override { warn(warning.text); }
-  void on_membership_change(const MembershipChange& change) override;
+  void on_membership_change(const MembershipChange& change) override { warn(describe(change)); }
   void on_finish(const Summary& summary) override;
 
  private:
-  const Backend& backend_;
   const long& generation_;
   Summary summary_;
   std::optional<RunDirectory> files_;

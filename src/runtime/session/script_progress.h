@@ -48,10 +48,9 @@ class ScriptProgress {
   // Collective, if the generation is new: adopts the highest count of averages.
   void agree_on_averages(Replica& replica, long generation);
 
-  // Records that the script has run out of data at that step.
-  void end(long step) { final_step_ = step; }
-  [[nodiscard]] bool is_out_of_data() const { return final_step_.has_value(); }
-  [[nodiscard]] long final_step() const { return final_step_.value_or(0); }
+  // Records that the script has run out of data.
+  void end() { is_out_of_data_ = true; }
+  [[nodiscard]] bool is_out_of_data() const { return is_out_of_data_; }
 
  private:
   enum class State : unsigned char { starting, running, loaded };
@@ -64,7 +63,7 @@ class ScriptProgress {
   Position run_, script_;
   long agreed_generation_ = 1;
   bool has_averaged_ = false;
-  std::optional<long> final_step_;
+  bool is_out_of_data_ = false;
   LoopBatch batch_;
   double previous_lr_ = 0;
   long batches_ = 0;

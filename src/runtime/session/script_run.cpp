@@ -5,10 +5,7 @@
 #include <utility>
 
 #include "base/error.h"
-#include "base/key.h"
 #include "base/scope_exit.h"
-#include "base/system.h"
-#include "base/text.h"
 
 namespace tacit {
 namespace {
@@ -32,8 +29,7 @@ void resolve_length(RunOptions& options, const RunConfig& run) {
   if (options.output_dir.empty() && options.log_every == 0) options.log_every = RunOptions::never;
   const bool needs_length =
       run.method.schedule->depends_on_run_length({0, run.model.steps_per_epoch, run.backend.nodes()});
-  // Sites may stop after different numbers of steps, so they must agree on it only if that matters.
-  if (options.steps > 0 && (needs_length || !run.method.connects_sites())) return;
+  if (options.steps > 0) return;
   if (needs_length)
     fail("steps: {} needs the total number of steps; pass steps=...", print(run.method.recipe.schedule));
   options.endless = true;
@@ -75,14 +71,12 @@ ScriptRun::ScriptRun(const LoopSettings& run_settings, Backend& run_backend, Mod
       member_(backend.first_rank()) {
   if (method.lr_scale != LrScale::none)
     fail("lr_scale: the training script sets the learning rate; scale it there and remove `lr_scale`");
-  if (backend.connects_sites()) method.connect_sites();
   attempt([this] { start(); });
 }
 
 ScriptRun::~ScriptRun() {
   if (has_ended()) return;
   try {
-    if (method.connects_sites()) backend.interrupt("it has left the job");  // which is not a failure
     attempt([this] { throw Error(exited_early()); });
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
   }
@@ -93,17 +87,12 @@ void ScriptRun::start() {
     collectives.rendezvous(config_entries(settings));
     with_replica([](Replica& replica) { replica.broadcast(0); });
   }
-  guarded.create_shared_state();
-  transfers.set_site(transfer_site());
-  if (backend.is_joining() && method.connects_sites()) backend.set_has_model(settings.model_step > 0);
-  if (backend.is_joining() && guarded.shared_state() != nullptr) transfers.download(settings);
+  guarded.load_shared_model();  // it is that of rank 0
   const ModelInfo model{TaskTraits{settings.layout},
                         {settings.statistics, 0},
                         settings.batch_size,
                         settings.steps_per_epoch,
-                        false,
-                        settings.model_step,
-                        method.connects_sites() ? settings.resumed_step.value_or(0) : 0};
+                        false};
   RunConfig& config = config_.emplace(method, backend, model);
   config.info.name = settings.method;
   config.info.task = "program";
@@ -122,21 +111,9 @@ void ScriptRun::start() {
   run_state_.emplace(config, make_sinks, stop);
 }
 
-TransferSite ScriptRun::transfer_site() {
-  Recipe recipe = settings.recipe;
-  recipe.description.clear();
-  Key key = Key(fnv1a(print(recipe))).at(guarded.runs_passes() ? 1 : 0);
-  for (const auto& [name, value] : config_entries(settings)) key = key.at(fnv1a(name)).at(fnv1a(value));
-  return {guarded.shared_state(), key.bits(), monotonic_seconds};
-}
-
 bool ScriptRun::attempt(const std::function<void()>& action) {
   // The interrupt callback and the collective monitor are active only while the script is blocked here.
-  backend.set_poll_callback([this] {
-    poll_interrupt();
-    transfers.serve();
-    transfers.follow_rounds();
-  });
+  backend.set_poll_callback([this] { poll_interrupt(); });
   collectives.set_blocked(true);
   const ScopeExit unblock([this] {
     collectives.set_blocked(false);
@@ -177,31 +154,25 @@ ScriptRun::Generation& ScriptRun::connect() {
   collectives.begin_generation();
   member_ = backend.members()[static_cast<std::size_t>(backend.first_rank())];
   member_names.clear();
-  for (const int member : backend.members()) member_names.push_back(backend.member_name(member));
+  for (const int member : backend.members()) member_names.push_back(fmt::format("rank {}", member));
   generation_.emplace(*this, engine);
   guarded.begin_generation(engine, member_names);
-  transfers.end_download(settings);
   generation_->synchronizer = run_state_->make_synchronizer(engine, nullptr);
   start_divergence_check();
   return *generation_;
 }
 
 void ScriptRun::start_divergence_check() {
-  Synchronizer& synchronizer = *generation_->synchronizer;
-  const bool has_shared_model =
-      guarded.shared_state() != nullptr || method.looks_ahead || node()->identical_anchor().size > 0;
+  const bool has_shared_model = method.looks_ahead || node()->identical_anchor().size > 0;
   if (!has_shared_model || backend.nodes() == 1) return;
-  const DivergenceCheck::Context context{backend,      generation_->engine,          settings.layout,
-                                         member_names, *synchronizer.member_state(), log.warnings()};
-  DivergenceCheck& check = generation_->divergence.emplace(
-      context, [this](Chunk range) { return guarded.checksum_of(*node(), range); });
-  synchronizer.set_divergence_handler(std::bind_front(&DivergenceCheck::report, &check));
+  const DivergenceCheck::Context context{generation_->engine, settings.layout, member_names};
+  generation_->divergence.emplace(context,
+                                  [this](Chunk range) { return guarded.checksum_of(*node(), range); });
 }
 
 void ScriptRun::finish() {
   if (generation_->divergence && !generation_->synchronizer->has_left())
     generation_->divergence->check_model();
-  std::list<ModelUpload> uploads = transfers.take_uploads();
   backend.close_engine();
   state_ = State::ended;
   generation_->synchronizer = nullptr;
@@ -217,12 +188,7 @@ void ScriptRun::finish() {
           "the replicas have applied the same gradients, but their weights differed at the end and have been "
           "merged. Unless their optimizers round stochastically or have different states, test the machines");
     }
-    if (!method.connects_sites()) return;
-    // The empty steps since the last site has ended do not count.
-    const auto steps = replica.all_gather(std::array{static_cast<double>(progress.final_step())});
-    progress.set_step(std::lround(std::ranges::max(steps)[0]));
   });
-  for (ModelUpload& upload : uploads) upload.report_end_of_job();
 }
 
 // Runs `body` before or after the run, on a separate engine.

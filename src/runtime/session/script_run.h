@@ -79,9 +79,8 @@ class ScriptRun {
   Membership membership;
   std::vector<std::string> member_names;  // by rank
   StepEvents events;
-  ScriptLog log{backend, membership.generation};
-  SiteTransfers transfers{backend};
-  GuardedStorage guarded{storage, {settings, method, backend, progress, transfers, events, log.warnings()}};
+  ScriptLog log{membership.generation};
+  GuardedStorage guarded{storage, {settings, method, backend, progress, events, log.warnings()}};
   StopFlag stop;
 
  private:
@@ -92,7 +91,6 @@ class ScriptRun {
   };
 
   void start();
-  [[nodiscard]] TransferSite transfer_site();
   void start_divergence_check();
   void abandon_generation();
   void with_replica(const std::function<void(Replica&)>& body);

@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <cmath>
 
-#include "base/system.h"
-
 namespace tacit {
 
 // NOLINTNEXTLINE(readability-function-size): the five parameters are unrelated and of distinct types
@@ -16,12 +14,10 @@ Synchronizer::Synchronizer(const RunConfig& run, Engine& engine, LocalTask* task
       stop_(stop),
       saved_(saved),
       node_({run.method, *run.graph, run.model.traits.layout, run.horizon(), run.storage,
-             std::max(1L, run.model.batch_size) * (task_ != nullptr ? task_->batches_per_step() : 1),
-             run.model.model_step},
+             std::max(1L, run.model.batch_size) * (task_ != nullptr ? task_->batches_per_step() : 1)},
             engine),
       model_buffers_(run.model.buffers.initial_values()),
       measurement_(run, node_, task_, model_buffers_) {
-  if (run.method.connects_sites()) records_.emplace(run.backend, engine);
   follows_membership_change() ? begin_resync() : initialize();
 }
 
@@ -32,8 +28,6 @@ void Synchronizer::set_outputs(std::span<Sink* const> sinks, Summary* summary) {
 
 Synchronizer::Need Synchronizer::poll() {
   for (;;) {
-    if (phase_ == Phase::batch && records_ && records_->is_due(step_)) phase_ = Phase::caller_report;
-    if (phase_ == Phase::caller_report) return Need::report;
     if (phase_ == Phase::caller_batch) return Need::batch;
     if (phase_ == Phase::caller_update) return Need::update;
     if (phase_ == Phase::done) return Need::nothing;
@@ -65,10 +59,9 @@ bool Synchronizer::must_wait() const {
     case Phase::close_round:
     case Phase::close_final_round: return node_.close_must_wait();
     case Phase::save:
-    case Phase::open_final_round: return node_.finish_must_wait() || (records_ && has_posted_);
+    case Phase::open_final_round: return node_.finish_must_wait();
     case Phase::evaluate:
     case Phase::log:
-    case Phase::record:
     case Phase::resync: return has_posted_;
     default: return false;
   }
@@ -98,7 +91,6 @@ void Synchronizer::dispatch() {
       phase_ = is_ending_ ? Phase::open_final_round : Phase::measure;
       return;
     case Phase::open_final_round:
-      if (records_) records_->finish();
       node_.finish();
       phase_ = Phase::close_final_round;
       return;
@@ -112,9 +104,7 @@ void Synchronizer::dispatch() {
       return;
     case Phase::evaluate: return evaluate();
     case Phase::log: return log();
-    case Phase::record: return exchange_records();
     case Phase::resync: return resync();
-    case Phase::caller_report:
     case Phase::caller_batch:
     case Phase::caller_update:
     case Phase::done: return;
@@ -140,34 +130,9 @@ void Synchronizer::record_phase_time() {
   if (tracer_) tracer_(start.step, activity, start.time_s, waited_s, now_s);
 }
 
-void Synchronizer::submit_report(const StepReport& report) {
-  records_->set_report(report);
-  phase_ = Phase::record;
-}
-
-void Synchronizer::exchange_records() {
-  records_->propose(node_.proposed_plan());
-  records_->advance(step_, node_.delay());
-  has_posted_ = true;
-  if (!records_->is_due(step_)) apply_record();
-}
-
-void Synchronizer::apply_record() {
-  const StepRecord& record = records_->record();
-  const auto rank = static_cast<std::size_t>(engine_.rank());
-  if (record.states[rank] == SiteState::left) return leave();
-  if (record.find(SiteState::left)) run_.backend.await_membership_change(forever_s);
-  if (record.plan) node_.follow(step_, *record.plan);
-  if (record.divides_batch()) node_.set_batch_size(std::max(1, record.partition.parts[rank]));
-  // An average delivers the last steps of the sites that stop, and leaves no round for a join to abort.
-  const bool has_last_steps = record.find(SiteState::leaving) || !record.find(SiteState::training);
-  if (has_last_steps || (record.admits_sites && run_.method.looks_ahead)) node_.request_average();
-  phase_ = Phase::batch;
-}
-
 void Synchronizer::begin_batch() {
   step_start_s_ = phase_start_.time_s;
-  if (task_ == nullptr && !run_.method.connects_sites()) compare_batch_times();
+  if (task_ == nullptr) compare_batch_times();
   batch_start_s_ = engine_.now();
   waited_before_batch_s_ = engine_.traffic().waited_s;
   engine_.begin_compute();
@@ -182,10 +147,8 @@ void Synchronizer::submit_batch(const BatchResult& result) {
     batch.computed_s = result.step_s;
   } else if (task_ == nullptr) {
     batch.computed_s -= engine_.traffic().waited_s - waited_before_batch_s_;  // the script's collective calls
-    if (!run_.method.connects_sites())
-      batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
+    batch_times_s_.push_back(result.out_of_data ? unknown : batch.computed_s);
   }
-  if (records_ && !result.out_of_data) records_->add_step_time(batch.computed_s);
   if (stop_.raised()) {  // checked as late as possible, since other ranks may get the same signal
     node_.vote_stop();
     if (std::isnan(stop_voted_s_)) stop_voted_s_ = engine_.now();

@@ -9,7 +9,6 @@
 
 #include "session/atomic_file.h"
 #include "session/measurement.h"
-#include "session/record_exchange.h"
 #include "session/resync.h"
 #include "session/state_file.h"
 
@@ -35,7 +34,6 @@ struct BatchResult {
 class Synchronizer final : public NodeState {
  public:
   enum class Need : unsigned char {
-    report,    // on a site, call submit_report()
     batch,     // compute a gradient, and call submit_batch()
     update,    // step the optimizer, and call submit_update()
     messages,  // let any other nodes on this thread run, and call begin_phase()
@@ -51,15 +49,11 @@ class Synchronizer final : public NodeState {
   void set_outputs(std::span<Sink* const> sinks, Summary* summary);
   // Sets a function that is called after each phase.
   void set_tracer(Tracer tracer) { tracer_ = std::move(tracer); }
-  // Lets a resynchronization repair diverged sites. Call it before the first poll().
-  void set_divergence_handler(DivergenceHandler handler) { on_divergence_ = std::move(handler); }
 
   // Continues until it needs the caller. It waits only for messages that were sent before begin_phase().
   [[nodiscard]] Need poll();
   // Reports that all other nodes on this thread have run since this one needed messages.
   void begin_phase();
-  // Takes a site's input to the coordinator's decisions.
-  void submit_report(const StepReport& report);
   // Takes the result of a batch and starts the gradient exchange, if the step has one.
   void submit_batch(const BatchResult& result);
   // Takes the parameters after an optimizer step.
@@ -69,9 +63,6 @@ class Synchronizer final : public NodeState {
   void start_round();
 
   void save_for_resync() override;
-  [[nodiscard]] MemberState* member_state() { return saved_; }
-  // Returns whether a joining site's model has replaced this one since the last call.
-  bool take_model_replacement() { return saved_ != nullptr && std::exchange(saved_->is_replaced, false); }
 
   // Adds a warning to the summary and the sinks, if this synchronizer has them.
   void warn(const std::string& text);
@@ -94,8 +85,6 @@ class Synchronizer final : public NodeState {
   [[nodiscard]] Vec model_buffers() { return model_buffers_; }
   // Returns whether this node has left a run that continues without it.
   [[nodiscard]] bool has_left() const { return stop_reason_ == StopReason::left; }
-  // On a site, returns the record that is in effect.
-  [[nodiscard]] const StepRecord& record() const { return records_->record(); }
   // Returns the number of completed steps.
   [[nodiscard]] long step() const { return step_; }
 
@@ -115,8 +104,6 @@ class Synchronizer final : public NodeState {
     measure,
     evaluate,
     log,
-    caller_report,  // paused
-    record,
     resync,  // after a membership change
     done,
   };
@@ -133,8 +120,6 @@ class Synchronizer final : public NodeState {
   void run_phase();
   void dispatch();
   void record_phase_time();
-  void exchange_records();
-  void apply_record();
   void begin_batch();
   void update();
   void end_step();
@@ -184,11 +169,10 @@ class Synchronizer final : public NodeState {
   std::span<Sink* const> sinks_;
   Summary* summary_ = nullptr;
   Tracer tracer_;
-  DivergenceHandler on_divergence_;
 
   Phase phase_ = Phase::measure;  // the next one to run
   PhaseStart phase_start_;
-  bool has_posted_ = false;  // a measurement, record or resync round has started since begin_phase()
+  bool has_posted_ = false;  // a measurement or resync round has started since begin_phase()
   long step_ = 0;
   double step_start_s_ = 0;
   double batch_start_s_ = 0, waited_before_batch_s_ = 0;
@@ -196,7 +180,6 @@ class Synchronizer final : public NodeState {
   bool is_ending_ = false;         // the next log record is the last
   StopReason stop_reason_ = StopReason::finished;
   std::optional<Resync> resync_;
-  std::optional<RecordExchange> records_;  // between sites
 
   long log_records_ = 0;
   long logged_step_ = -1;

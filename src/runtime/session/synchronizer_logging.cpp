@@ -159,19 +159,13 @@ void Synchronizer::check_stability() {
 
 // One node needs about nodes^(2/3) times as many steps as all of them in synchronous training.
 void Synchronizer::check_speedup() {
-  constexpr double patience_s = 30, ddp_margin = 1.2;
+  constexpr double patience_s = 30;
   const Forecast forecast = node_.forecast();
   const double nodes = engine_.size(), alone = std::cbrt(nodes * nodes);
   if (std::isinf(slow_since_s_)) return;
-  const double ddp = ddp_margin * forecast.ddp_time.value_or(INFINITY);
-  slow_since_s_ = forecast.time > std::min(alone, ddp) ? std::fmin(slow_since_s_, engine_.now()) : unknown;
+  slow_since_s_ = forecast.time > alone ? std::fmin(slow_since_s_, engine_.now()) : unknown;
   if (!(engine_.now() > slow_since_s_ + patience_s)) return;
   slow_since_s_ = INFINITY;
-  if (ddp < alone) {
-    return warn(
-        "synchronous training would probably reach the same loss sooner on this link. Run a DDP script with "
-        "`tacit launch`, which then averages gradients");
-  }
   warn(fmt::format(
       "one machine would probably reach the same loss sooner. With a round every {} steps, this job needs "
       "about {:.1f} times the steps of synchronous training, and rounds lengthen each step by {:.0f} %. Use "

@@ -12,7 +12,7 @@ void Synchronizer::initialize() {
     task_->initialize(*this);
   } else {
     node_.fetch_model();  // the script's model has been broadcast already
-    begin(run_.model.first_step);
+    begin(0);
   }
   if (logged_step_ == step_ || !is_log_step()) phase_ = Phase::batch;
 }
@@ -77,8 +77,7 @@ void Synchronizer::begin_resync() {
     node_.inherit_buffers(saved_->buffers);
     node_.store_model();  // the script needs a valid model even if the resynchronization fails
   }
-  Resync::Local local{
-      *saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}, on_divergence_};
+  Resync::Local local{*saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}};
   if (engine_.rank() == run_.backend.first_rank())  // one node per process reports the change
     local.on_reported = [this](const MembershipChange& change) { emit(&Sink::on_membership_change, change); };
   resync_.emplace(run_.method, node_, engine_, std::move(local));

@@ -83,8 +83,7 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
                  "Parameter count of your own model, instead of --task; requires --step-ms")
       ->check(at_least(1))
       ->excludes(task);
-  app.add_option("-n,--nodes,--sites", flags.nodes,
-                 "Number of nodes (default: as in --network, otherwise 16)")
+  app.add_option("-n,--nodes", flags.nodes, "Number of nodes (default: as in --network, otherwise 16)")
       ->check(at_least(1));
   app.add_option("--network", flags.network, "Network measurements written by `tacit bench net --json FILE`");
   app.add_option("--gbit", flags.gbit_per_s, "Link bandwidth per node in Gbit/s")->check(above_zero());
@@ -113,7 +112,6 @@ ClusterSetup resolve_cluster_flags(const ClusterFlags& flags) {
   setup.cluster.backend = resolve_sim_settings(flags, backend);
   setup.task = tasks().make(flags.parameters ? synthetic_task_spec(*flags.parameters) : flags.task);
   setup.cluster.overlap_gradients = flags.parameters || setup.task->reports_gradient_progress();
-  setup.cluster.has_sites = flags.parameters.has_value();  // the default of a training script
   setup.has_step_time = flags.step_ms || backends().has_argument(backend, "step_ms");
   if (flags.parameters && !setup.has_step_time)
     fail("--parameters requires --step-ms, the compute time of one step");

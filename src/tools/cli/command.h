@@ -30,7 +30,6 @@ void add_evaluate_command(CLI::App& program);
 void add_export_command(CLI::App& program);
 void add_report_command(CLI::App& program);
 void add_watch_command(CLI::App& program);
-void add_status_command(CLI::App& program);
 void add_plan_command(CLI::App& program);
 void add_simulate_command(CLI::App& program);
 
@@ -38,11 +37,14 @@ void add_simulate_command(CLI::App& program);
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,
                                       const std::string& flag);
 
-// Replaces this process with Python if the command is `launch` or `trial` with a Python script.
-void delegate_to_python(const CLI::App& program, int argc, char** argv);
+// Returns the interpreter that runs scripts: TACIT_PYTHON, or else python3.
+std::string python_interpreter();
 
-// Rewrites `argv` so that `tacit launch` accepts the conventions of other launchers: -np, and -- before the
-// command. Returns the new argument count.
-int normalize_launch_args(const CLI::App& program, int argc, char** argv);
+// Replaces this process with Python if the command is `trial` with a script.
+void delegate_trial(int argc, char** argv);
+
+// Takes the script and its arguments from the end of a `tacit launch` command line, so that they are not
+// parsed as flags, and hides an invitation from the process list. Returns the new argument count.
+int split_launch_args(const CLI::App& program, int argc, char** argv);
 
 }  // namespace tacit::cli

@@ -11,7 +11,6 @@
 #include "base/error.h"
 #include "cli/command.h"
 #include "cli/output.h"
-#include "cli/site_check.h"
 #include "models/model.h"
 #include "session/host.h"
 #include "session/json.h"
@@ -22,7 +21,6 @@ namespace {
 
 struct DoctorFlags {
   bool json = false;
-  SiteCheckFlags sites;
 };
 
 // The result of a check, in both output formats.
@@ -149,7 +147,6 @@ Json library_versions() {
 }
 
 void execute(const DoctorFlags& flags) {
-  if (flags.sites.sites > 0) return check_sites(flags.sites, flags.json);
   const auto host = query_host_info();
   const auto text = [&](const char* key) { return host[key].get<std::string>(); };
   const Diagnosis network = check_network();
@@ -186,9 +183,7 @@ void execute(const DoctorFlags& flags) {
 
 void add_doctor_command(CLI::App& program) {
   auto [app, flags] = add_command<DoctorFlags>(
-      program, "doctor", "Show the build configuration and check this machine, or the links between sites",
-      execute);
-  add_site_check_flags(app, flags.sites);
+      program, "doctor", "Show the build configuration and check this machine", execute);
   app.add_flag("--json", flags.json, "Print the result as JSON");
 }
 

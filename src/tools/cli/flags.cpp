@@ -97,8 +97,8 @@ void add_run_flags(CLI::App& app, RunFlags& flags) {
   app.add_option("--rank", flags.rank, "Rank of this process, without a launcher (tcp backend)");
   app.add_option("--min-ranks", flags.min_ranks,
                  "Minimum number of ranks needed to continue after a failure; 0 disables fault tolerance. "
-                 "Default: a majority for three or more ranks started manually or by tacit launch, and for "
-                 "sim and threads");
+                 "Default: a majority for three or more ranks started manually, and for sim and threads. "
+                 "Under tacit launch, use its flag");
   app.add_option("--master", flags.master, "HOST[:PORT] of rank 0, without a launcher (tcp backend)");
   auto* const steps = app.add_option("--steps", flags.options.steps, "Number of local steps per node")
                           ->capture_default_str()

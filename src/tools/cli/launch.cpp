@@ -1,14 +1,13 @@
+// `tacit launch`: its flags, and the job that they describe.
 #include "launcher/launch.h"
 
 #include <fcntl.h>
-#include <fmt/core.h>
+#include <fmt/ranges.h>
+#include <sched.h>
 #include <unistd.h>
 
-#include <algorithm>
 #include <cstring>
 #include <filesystem>
-#include <set>
-#include <sstream>
 
 #include "backends/interface.h"
 #include "base/error.h"
@@ -16,169 +15,204 @@
 #include "base/text.h"
 #include "cli/command.h"
 #include "cli/flags.h"
-#include "launcher/agent.h"
+#include "session/script_options.h"
 
 namespace tacit::cli {
 namespace {
 
+constexpr const char* invitation_variable = "TACIT_INVITATION";
+
 struct LaunchFlags {
   launch::Settings settings;
-  std::string hosts, hostfile, ssh, endpoint, interface;
-  std::vector<std::string> variables;  // NAME or NAME=VALUE
-  std::optional<int> min_ranks;
-  bool agent = false;
-  const CLI::App* app = nullptr;  // holds the command that follows the flags
+  tcp::JobOptions options;
+  std::string machines = "1", join, master_address, endpoint, local_address;
+  std::optional<int> position, port;
+  bool is_module = false, is_native = false;
+  const CLI::App* app = nullptr;
+
+  [[nodiscard]] bool has(const char* flag) const { return app->count(flag) > 0; }
 };
 
-std::vector<launch::Host> resolve_hosts(const LaunchFlags& flags) {
-  if (!flags.hosts.empty() && !flags.hostfile.empty()) fail("launch: pass either -H or --hostfile, not both");
-  if (!flags.hosts.empty()) return launch::parse_hosts(flags.hosts);
-  if (flags.hostfile.empty()) return {};
-  const auto text = try_read_file(flags.hostfile);
-  if (!text) fail("launch: cannot read hostfile {}: {}", flags.hostfile, std::strerror(errno));
-  return launch::parse_hostfile(*text, flags.hostfile);
+// Returns the script or program and its arguments; see split_launch_args().
+std::vector<std::string>& launched_words() {
+  static std::vector<std::string> words;
+  return words;
 }
 
-// Returns the environment to forward to other hosts: the TACIT_* variables and those named with -x.
-launch::Variables forwarded_variables(const LaunchFlags& flags) {
-  launch::Variables result;
-  const Environment environment = process_environment();
-  for (char** variable = environ; *variable != nullptr; ++variable) {
-    const std::string entry = *variable;
-    const std::size_t end = entry.find('=');
-    if (entry.starts_with("TACIT_") && !entry.starts_with("TACIT_SSH="))
-      result[entry.substr(0, end)] = entry.substr(end + 1);
-  }
-  for (const std::string& assignment : flags.variables) {
-    const std::size_t end = assignment.find('=');
-    const std::string name = assignment.substr(0, end);
-    if (name.empty()) fail("launch: -x: missing variable name in '{}'", assignment);
-    if (end == std::string::npos && !environment(name)) fail("launch: -x {}: the variable is not set", name);
-    result[name] = end == std::string::npos ? *environment(name) : assignment.substr(end + 1);
-  }
-  if (!flags.interface.empty()) {
-    for (const char* name : interface_variables) result[name] = flags.interface;
-  }
-  if (flags.settings.respawns > 0) result["TACIT_RESPAWNS"] = std::to_string(flags.settings.respawns);
-  return result;
+std::string shell_words(std::vector<std::string> words) {
+  for (std::string& word : words) word = shell_quote(word);
+  return fmt::format("{}", fmt::join(words, " "));
 }
 
-// Returns the command that follows the flags. A leading flag here is a misspelled launcher flag.
-std::vector<std::string> remaining_command(const CLI::App& app) {
-  std::vector<std::string> args = app.remaining();
-  if (args.empty()) fail("launch: missing command; for example: tacit launch -n 4 -- tacit run");
-  if (!args.front().starts_with('-')) return args;
-  reject_unknown_flag(app, "launch", args.front());
+bool is_on_path(const std::string& name) {
+  std::istringstream directories(process_environment()("PATH").value_or(""));
+  for (std::string directory; std::getline(directories, directory, ':');) {
+    if (access((std::filesystem::path(directory) / name).c_str(), X_OK) == 0) return true;
+  }
+  return false;
 }
 
-// Returns an address of the first host, where rank 0 runs, that all other hosts can reach.
-std::string master_address(const launch::Plan& plan, const LaunchFlags& flags) {
-  if (flags.settings.machines > 1)
-    fail("launch: --nnodes {} requires --master-addr, the address of the first machine",
-         flags.settings.machines);
-  if (plan.groups == 1) return "127.0.0.1";
-  if (!plan.hosts[0].local) return plan.hosts[0].address();
-  if (!flags.interface.empty()) return choose_external_interface(flags.interface).address;
+// Returns the command of each rank. As with torchrun, a "--" after the script is dropped.
+std::vector<std::string> rank_command(const LaunchFlags& flags) {
+  std::vector<std::string> words = launched_words();
+  if (words.empty()) fail("launch: missing script; for example: tacit launch --nnodes 2 train.py");
+  if (flags.is_native) {
+    // This executable has the launcher's version, and need not be on the PATH.
+    if (words.front() == "tacit") words.front() = std::filesystem::read_symlink("/proc/self/exe");
+    return words;
+  }
+  if (!flags.is_module && !std::filesystem::exists(words.front()) && !is_on_path(words.front()))
+    fail("launch: the script {} does not exist", words.front());
+  if (words.size() == 1 || words[1] != "--") words.insert(words.begin() + 1, "--");
+  if (flags.is_module) words.insert(words.begin(), "-m");
+  words.insert(words.begin(), {python_interpreter(), "-u", "-m", "tacit.run"});
+  return words;
+}
+
+// Returns the value of --nproc-per-node on this machine.
+int count_ranks(const std::string& text) {
+  if (const auto number = parse_number<int>(text); number.value_or(0) > 0) return *number;
+  if (text != "auto" && text != "gpu" && text != "xpu" && text != "cpu")
+    fail("launch: --nproc-per-node must be a positive number, gpu, cpu or auto, got '{}'", text);
+  int devices = 0;
+  if (text != "cpu") {
+    const std::string query =
+        shell_words({python_interpreter(), "-c", "import torch; print(torch.accelerator.device_count())"});
+    // NOLINTNEXTLINE(cert-env33-c): the words are quoted
+    const std::unique_ptr<FILE, int (*)(FILE*)> answer(popen(query.c_str(), "r"), pclose);
+    std::array<char, 16> digits{};
+    if (answer && std::fgets(digits.data(), digits.size(), answer.get()) != nullptr)
+      std::from_chars(digits.data(), digits.data() + digits.size(), devices);
+  }
+  if (devices > 0) return devices;
+  if (text != "auto" && text != "cpu")
+    fail("launch: --nproc-per-node is {}, but PyTorch finds no such device", text);
+  cpu_set_t cores;
+  return sched_getaffinity(0, sizeof cores, &cores) == 0 ? CPU_COUNT(&cores) : 1;
+}
+
+tcp::JobOptions job_options(const LaunchFlags& flags) {
+  tcp::JobOptions options = flags.options;
+  const std::size_t colon = flags.machines.find(':');
+  const std::string count = flags.machines.substr(0, colon);
+  options.machines = parse_number<int>(count).value_or(0);
+  if (options.machines < 1 || (colon != std::string::npos && flags.machines.substr(colon + 1) != count))
+    fail("launch: --nnodes must be one positive number, got {}", flags.machines);
+  if (options.method.ends_with(".toml"))  // the other machines may not have the file
+    options.method = try_read_file(options.method).value_or(options.method);
+  return options;
+}
+
+// Throws Error for a flag that would have no effect on this kind of command.
+void reject_unused_flags(const LaunchFlags& flags) {
+  const auto reject = [&flags](std::initializer_list<const char*> names, const char* reason) {
+    for (const char* name : names) {
+      if (flags.has(name)) fail("launch: {} {}", name, reason);
+    }
+  };
+  if (flags.is_native)
+    reject({"--method", "--steps", "--steps-per-epoch", "--share", "--module"},
+           "is for a script, not for --no-python");
+  if (!flags.is_native)
+    reject({"--min-ranks", "--respawn"},
+           "is for --no-python; a script's job restarts after a failure, with --max-restarts");
+  if (!flags.endpoint.empty())
+    reject({"--master-addr"}, "has no effect, because --rdzv-endpoint includes the address");
+}
+
+// Throws Error if this machine has a flag that contradicts the first machine's.
+void check_agreement(const LaunchFlags& flags, const tcp::JobOptions& first) {
+  const tcp::JobOptions own = job_options(flags);
+  const auto compare = [&](const char* flag, auto field) {
+    if (flags.has(flag) && own.*field != first.*field)
+      fail("launch: the first machine sets {} for the whole job, and has {}", flag, first.*field);
+  };
+  compare("--nnodes", &tcp::JobOptions::machines);
+  compare("--ranks-per-site", &tcp::JobOptions::ranks_per_site);
+  compare("--max-restarts", &tcp::JobOptions::max_restarts);
+  compare("--min-ranks", &tcp::JobOptions::min_ranks);
+  compare("--mbit", &tcp::JobOptions::mbit);
+  compare("--method", &tcp::JobOptions::method);
+  compare("--steps", &tcp::JobOptions::steps);
+  compare("--steps-per-epoch", &tcp::JobOptions::steps_per_epoch);
+  compare("--share", &tcp::JobOptions::share);
+}
+
+bool is_own_host(const std::string& host) {
   try {
-    return choose_interface("", plan.hosts[1].address()).address;
+    const std::vector<std::string> addresses = resolve_host(host, "--rdzv-endpoint");
+    const auto has_address = [&](const Interface& one) {
+      return std::ranges::count(addresses, one.address) > 0;
+    };
+    return is_loopback_host(addresses.front()) || std::ranges::any_of(list_interfaces(), has_address);
   } catch (const Error&) {
-    return host_name();  // the other host's name may be an ssh alias
+    return false;
   }
 }
 
-launch::Settings resolve_settings(const LaunchFlags& flags) {
-  launch::Settings settings = flags.settings;
-  settings.command = remaining_command(*flags.app);
-  if (settings.sites > 0) settings.processes = settings.sites;
-  settings.local_host_name = host_name();
-  settings.hosts = resolve_hosts(flags);
-  if (!flags.endpoint.empty()) {
-    const HostPort endpoint = parse_host_port("--rdzv-endpoint", flags.endpoint);
-    if (endpoint.port && settings.master_port)
-      fail("launch: --master-port has no effect, because --rdzv-endpoint includes a port");
-    settings.master_address = endpoint.host;
-    if (endpoint.port) settings.master_port = *endpoint.port;
+// Returns the address of the default route, or else the host's name. Sends nothing.
+std::string own_address() {
+  try {
+    const Interface interface =
+        choose_interface("", "192.0.2.1", [](const std::string&) { return std::nullopt; });
+    if (!interface.loopback) return interface.address;
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): there is no default route
   }
-  settings.variables = forwarded_variables(flags);
-  if (settings.remote_path.empty()) settings.remote_path = std::filesystem::read_symlink("/proc/self/exe");
-  std::istringstream ssh(flags.ssh.empty() ? process_environment()("TACIT_SSH").value_or("ssh") : flags.ssh);
-  for (std::string word; ssh >> word;) settings.ssh.push_back(word);
-  if (settings.ssh.empty()) fail("launch: --ssh must name a program");
-  if (settings.working_directory.empty()) settings.working_directory = std::filesystem::current_path();
+  return host_name();
+}
+
+// Finds the first machine, and decides whether it is this one.
+tcp::GatewaySettings gateway_settings(const LaunchFlags& flags) {
+  tcp::GatewaySettings settings{
+      .name = "tacit-" + random_hex(8),
+      .invitation = {flags.master_address, flags.port.value_or(tcp::default_gateway_port)},
+      .options = std::nullopt,
+      .position = flags.position.value_or(-1),
+      .address = flags.local_address};
+  const std::string invitation =
+      flags.join.empty() ? process_environment()(invitation_variable).value_or("") : flags.join;
+  unsetenv(invitation_variable);  // NOLINT(concurrency-mt-unsafe): there is one thread
+  if (!invitation.empty()) {
+    if (flags.position == 0)
+      fail("launch: the machine with --node-rank 0 starts the job, and needs no invitation");
+    settings.invitation = tcp::Invitation::parse(try_read_file(invitation).value_or(invitation));
+    settings.port = flags.port.value_or(0);
+    if (flags.has("--nnodes"))
+      fmt::print(stderr, "tacit: --join or {} is set, so this machine joins {}\n", invitation_variable,
+                 settings.invitation.address());
+    return settings;
+  }
+  const tcp::JobOptions options = job_options(flags);
+  bool is_first = flags.position.value_or(0) == 0;
+  if (!flags.endpoint.empty() && options.machines > 1) {
+    const auto [host, port] = parse_host_port("--rdzv-endpoint", flags.endpoint);
+    settings.invitation = {host, port.value_or(settings.invitation.port)};
+    if (!flags.position) is_first = is_own_host(host);
+  }
+  if (flags.position >= options.machines)
+    fail("launch: --node-rank must be below --nnodes {}, got {}", options.machines, *flags.position);
+  if (!is_first && settings.invitation.host.empty())
+    fail("launch: run the command with the invitation that the first machine has printed");
+  if (!is_first) return settings;
+  settings.options = options;
+  if (settings.invitation.host.empty())
+    settings.invitation.host = options.machines > 1 ? own_address() : "127.0.0.1";
+  const auto is_set = [](const char* name) { return !process_environment()(name).value_or("").empty(); };
+  if (options.machines == 1 || !(is_set("TACIT_SECRET") || is_set("TACIT_SECRET_FILE")))
+    settings.invitation.secret = random_hex(32);
   return settings;
 }
 
-// Returns the quorum. By default, `tacit run` with three or more ranks continues with a majority. Other
-// commands require all ranks, because they may not support membership changes.
-int resolve_min_ranks(const LaunchFlags& flags, const std::vector<std::string>& args, int size) {
-  if (flags.min_ranks) return *flags.min_ranks;
-  if (const auto from_env = process_environment()("TACIT_MIN_RANKS"))
-    return parse_number<int>(*from_env).value_or(0);
-  if (args.size() < 2 || args[1] != "run" || std::filesystem::path(args[0]).filename() != "tacit") return 0;
-  const auto flag = std::find(args.begin(), args.end(), "--min-ranks");
-  if (args.end() - flag > 1) return parse_number<int>(*(flag + 1)).value_or(0);
-  return size > 2 && flags.settings.max_restarts == 0 ? size / 2 + 1 : 0;
-}
-
-// Returns the variables whose values the launcher chooses for each process.
-std::set<std::string> reserved_variables(const launch::Settings& settings) {
-  if (settings.sites > 0)
-    return {"TACIT_SITE", "TACIT_SITE_IFNAME", "TACIT_PORT", "TACIT_ADVERTISE", "TACIT_JOIN"};
-  return {"MASTER_ADDR", "MASTER_PORT",      "RANK",       "WORLD_SIZE",
-          "LOCAL_RANK",  "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"};
-}
-
-// Throws Error for a variable in -x that the launcher would overwrite.
-void reject_overwritten_variables(const LaunchFlags& flags, const launch::Settings& settings) {
-  std::set<std::string> reserved = reserved_variables(settings);
-  if (!flags.interface.empty()) reserved.insert(interface_variables.begin(), interface_variables.end());
-  for (const std::string& assignment : flags.variables) {
-    const std::string name = assignment.substr(0, assignment.find('='));
-    if (name == "TACIT_MIN_RANKS") fail("launch: -x {} has no effect; use --min-ranks", name);
-    if (reserved.contains(name))
-      fail("launch: -x {} has no effect, because the launcher sets that variable", name);
-  }
-}
-
-// Throws Error for a flag that would have no effect on this job.
-void reject_unused_flags(const LaunchFlags& flags, const launch::Settings& settings,
-                         const launch::Plan& plan) {
-  const auto reject = [&flags](std::initializer_list<const char*> names, const char* reason) {
-    for (const char* name : names) {
-      if (flags.app->count(name) > 0) fail("launch: {} has no effect, because {}", name, reason);
-    }
-  };
-  if (settings.sites > 0)
-    reject({"--master-addr", "--master-port", "--rdzv-endpoint", "--network-interface", "--node-rank"},
-           "--sites connects the sites through free ports on this machine's loopback interface");
-  const auto join = settings.variables.find("TACIT_JOIN");
-  if (settings.sites > 0 && join != settings.variables.end() && !join->second.empty())
-    fail("launch: TACIT_JOIN has no effect, because --sites starts a job of its own; unset it");
-  if (!flags.endpoint.empty()) reject({"--master-addr"}, "--rdzv-endpoint includes the address");
-  if (std::ranges::all_of(plan.hosts, &launch::Host::local))
-    reject({"--ssh", "--ssh-port", "--remote-tacit"}, "this launcher starts no process on another host");
-  if (std::filesystem::path(settings.ssh.front()).filename() != "ssh")
-    reject({"--ssh-port"}, "the remote shell is not ssh; include the port in --ssh");
-  if (flags.min_ranks.value_or(0) > plan.size)
-    fail("launch: --min-ranks {} exceeds the number of processes, {}", settings.min_ranks, plan.size);
-  const bool survives_failure = settings.min_ranks > 0 && settings.min_ranks < plan.size;
-  if (settings.respawns > 0 && !survives_failure)
-    reject(
-        {"--respawn"},
-        "any failure stops this job; set --min-ranks below the number of processes, or use --max-restarts");
-}
-
-// Makes the processes of a local job listen on the loopback interface, unless the user has chosen another.
-void default_to_loopback(launch::Variables& variables) {
-  for (const char* name : {"GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"}) {
-    if (!process_environment()(name)) variables.try_emplace(name, "lo");
-  }
-  // With the user's own secret, the job may be a site that other machines join.
-  const auto secret = variables.find("TACIT_SECRET");
-  const bool has_secret = secret != variables.end() && !secret->second.empty();
-  const bool is_site = variables.contains("TACIT_SITE") || variables.contains("TACIT_ADVERTISE");
-  if (!has_secret && !variables.contains("TACIT_SECRET_FILE") && !is_site)
-    variables.try_emplace("TACIT_SITE_IFNAME", "lo");
+// Prints a command without the secret in its arguments, which all local users could read.
+void print_invitation(const LaunchFlags& flags, const tcp::GatewaySettings& gateway) {
+  const bool is_arranged = flags.position && !flags.master_address.empty();  // by a script or a scheduler
+  if (gateway.options->machines == 1 || (is_arranged && gateway.invitation.secret.empty())) return;
+  const char* const mode = flags.is_native ? "--no-python " : flags.is_module ? "-m " : "";
+  fmt::print(stderr,
+             "tacit: the job needs {0} machines. On each other one, run:\n  {1}={2} tacit launch {3}{4}\n"
+             "Or pass --join {2} as an option, which other users can see for a moment.\n",
+             gateway.options->machines, invitation_variable, shell_quote(gateway.invitation.text()), mode,
+             shell_words(launched_words()));
 }
 
 // Opens /dev/null for each closed standard stream. Otherwise a pipe could reuse the descriptor and receive
@@ -191,140 +225,153 @@ void ensure_standard_streams() {
   close(fd);
 }
 
+int launch_job(const LaunchFlags& flags) {
+  reject_unused_flags(flags);
+  launch::Settings settings = flags.settings;
+  settings.command = rank_command(flags);
+  settings.is_script = !flags.is_native;
+  const tcp::GatewaySettings place = gateway_settings(flags);
+  if (place.options && settings.is_script) check_script_options(*place.options);
+  const std::unique_ptr<tcp::Gateway> gateway = tcp::make_gateway(place);
+  if (place.options) print_invitation(flags, place);
+  const tcp::JobOptions options =
+      *gateway->await([](const auto& state) { return state.options.has_value(); }).options;
+  check_agreement(flags, options);
+  if (settings.respawns > 0 && options.min_ranks == 0)
+    fail(
+        "launch: --respawn has no effect, because any failure stops this job; set --min-ranks, or use "
+        "--max-restarts");
+  settings.ranks = count_ranks((flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine);
+  settings.first = place.invitation;
+  return launch::launch(settings, *gateway, place.name);
+}
+
 void execute(const LaunchFlags& flags) {
   ensure_standard_streams();
-  if (flags.agent) return launch::run_agent();
-  launch::Settings settings = resolve_settings(flags);
-  if (settings.machines > 1 && settings.command.front().starts_with("python"))
-    fmt::print(stderr, "tacit: to run an unmodified DDP script over slow links, omit `{}`\n",
-               settings.command.front());
-  const launch::Plan plan = launch::make_plan(settings);
-  settings.min_ranks = resolve_min_ranks(flags, settings.command, plan.size);
-  reject_unused_flags(flags, settings, plan);
-  reject_overwritten_variables(flags, settings);
-  settings.variables["TACIT_MIN_RANKS"] = std::to_string(settings.min_ranks);
-  if (settings.master_address.empty()) settings.master_address = master_address(plan, flags);
-  const bool is_local = plan.groups == 1 && plan.hosts.front().local;
-  if (is_local && is_loopback_host(settings.master_address)) default_to_loopback(settings.variables);
-  // Exit with the code of the first rank that failed.
-  std::exit(launch::launch(settings, plan));
+  std::exit(launch_job(flags));  // NOLINT(concurrency-mt-unsafe): the gateway's thread has ended
 }
 
-void add_process_flags(CLI::App& app, LaunchFlags& flags) {
-  launch::Settings& settings = flags.settings;
-  app.add_option("-n,--np", settings.processes, "Total number of processes (default: all slots)")
-      ->check(at_least(1));
-  app.add_option("-H,--hosts", flags.hosts, "Hosts and their slots, such as a:2,b:2 (default: this machine)");
-  app.add_option("--hostfile", flags.hostfile, "File with one host per line, such as: a slots=2");
-  app.add_option("--nproc-per-node,--nproc_per_node", settings.per_machine, "Number of processes per machine")
-      ->check(at_least(1));
-  app.add_option("--nnodes", settings.machines, "Number of machines, each running its own `tacit launch`")
-      ->check(at_least(1))
-      ->capture_default_str();
-  app.add_option("--node-rank,--node_rank", settings.machine, "Index of this machine, from 0 to NNODES - 1")
-      ->capture_default_str();
-  app.add_option("--max-restarts,--max_restarts", settings.max_restarts,
-                 "Maximum number of times to restart the whole job after a failure")
-      ->check(at_least(0))
-      ->capture_default_str();
-  app.add_option("--min-ranks", flags.min_ranks, "Minimum number of ranks needed to continue; 0 means all")
-      ->check(at_least(0))
-      ->default_str("a majority for `tacit run` with three or more ranks, otherwise 0");
-  app.add_option(
-         "--respawn", settings.respawns,
-         "Maximum number of times to restart each failed rank on its host; requires --min-ranks above 0")
-      ->check(at_least(0))
-      ->capture_default_str();
-}
-
-void add_site_flags(CLI::App& app, launch::Settings& settings) {
-  app.add_option(
-         "--sites", settings.sites,
-         "Run this many independent sites on this machine; {site} in the command is each one's number")
-      ->check(CLI::Range(1, 64))
-      ->excludes("--np", "--hosts", "--hostfile", "--nproc-per-node", "--nnodes");
-  app.add_option("--mbit", settings.site_mbit_per_s, "Bandwidth of each site in Mbit/s (default: unlimited)")
-      ->check(above_zero())
-      ->needs("--sites");
-}
-
-void add_network_flags(CLI::App& app, LaunchFlags& flags) {
-  launch::Settings& settings = flags.settings;
-  app.add_option("--master-addr,--master_addr", settings.master_address,
-                 "Address of rank 0 (default: the first host)");
-  app.add_option("--master-port,--master_port", settings.master_port, "Port of rank 0 (default: a free port)")
-      ->check(CLI::Range(1, 65535));
-  app.add_option("--rdzv-endpoint,--rdzv_endpoint", flags.endpoint,
-                 "Address and port of rank 0, such as a:29500");
-  app.add_option("--network-interface", flags.interface, "Network interface for the ranks to use");
-  app.add_option("--ssh", flags.ssh, "Remote shell, invoked as SSH HOST COMMAND (default: TACIT_SSH or ssh)");
-  app.add_option("--ssh-port", settings.ssh_port, "SSH port")->check(CLI::Range(1, 65535));
-  app.add_option("--remote-tacit", settings.remote_path,
-                 "Path of tacit on remote hosts (default: the local path)");
-}
-
-void add_timeout_flags(CLI::App& app, launch::Settings& settings) {
-  const auto seconds = [&app](const char* name, double& value, const char* help) {
-    app.add_option(name, value, help)->check(at_least(0))->capture_default_str();
+void add_torchrun_flags(CLI::App& app, LaunchFlags& flags) {
+  // torchrun also accepts each name with underscores, and reads a variable for it.
+  const auto add = [&app](const std::string& name, auto& value, const char* help) {
+    std::string alias = name, variable = "PET_" + name;
+    std::ranges::replace(alias, '-', '_');
+    for (char& letter : variable) letter = letter == '-' ? '_' : static_cast<char>(std::toupper(letter));
+    const std::string names = alias == name ? "--" + name : fmt::format("--{},--{}", name, alias);
+    return app.add_option(names, value, help)->envname(variable)->group("Flags as in torchrun");
   };
-  seconds("--start-timeout", settings.start_timeout_s,
-          "Seconds to wait for all hosts to start their processes");
-  seconds("--grace", settings.grace_s,
-          "Seconds that the remaining ranks get to exit after a failure, and again after SIGTERM");
-  seconds("--stop-timeout", settings.stop_timeout_s,
-          "Seconds between the first Ctrl-C or SIGTERM and killing all ranks");
-  seconds("--lost-timeout", settings.heartbeat_timeout_s,
-          "Seconds without a heartbeat before a host is considered lost");
+  add("nnodes", flags.machines, "Number of machines")->type_name("INT")->capture_default_str();
+  add("nproc-per-node", flags.options.ranks_per_machine,
+      "Ranks on this machine, or gpu, cpu or auto (default: as on the first machine, or 1)");
+  add("node-rank", flags.position,
+      "Position of this machine (default: by host name, after the first machine)")
+      ->check(at_least(0));
+  add("master-addr", flags.master_address,
+      "Address of the first machine (default: that of its default route)");
+  add("master-port", flags.port, "The open port (default: 29600)")->check(CLI::Range(1, 65535));
+  add("rdzv-endpoint", flags.endpoint, "Address and port of the first machine, such as a:29600");
+  add("rdzv-id", flags.settings.run_id, "Value of TORCHELASTIC_RUN_ID");
+  add("local-addr", flags.local_address, "Address at which the other machines can reach this one");
+  add("max-restarts", flags.options.max_restarts, "Restarts of all ranks after a failure")
+      ->check(at_least(0))
+      ->capture_default_str();
+  add("log-dir", flags.settings.log_directory,
+      "Also append the output to rank.N.out and rank.N.err in this directory");
+  add("tee", flags.settings.tee,
+      "Prefix the lines of standard output (1), standard error (2) or both (3) with the rank")
+      ->check(CLI::Range(0, 3));
+  app.add_flag("-m,--module", flags.is_module, "The script is the name of a module")
+      ->group("Flags as in torchrun");
+  app.add_flag("--no-python,--no_python", flags.is_native,
+               "Run a program with its own session, such as `tacit run`, instead of a script")
+      ->group("Flags as in torchrun");
+  // These select what tacit always does.
+  app.add_flag("--standalone")->group("");
+  app.add_option("--rdzv-backend,--rdzv_backend")->group("");
 }
 
-void add_environment_flags(CLI::App& app, LaunchFlags& flags) {
-  app.add_option("-x", flags.variables, "Environment variable to pass to all hosts: NAME or NAME=VALUE")
+void add_script_flags(CLI::App& app, tcp::JobOptions& options) {
+  const auto add = [&app](const char* name, auto& value, const char* help) {
+    return app.add_option(name, value, help)->group("Flags for a script");
+  };
+  add("--method", options.method, "A name from `tacit list recipes`, or a TOML file")->capture_default_str();
+  add("--ranks-per-site", options.ranks_per_site,
+      "Let DDP span each N consecutive ranks (default: the ranks of each machine)")
+      ->check(at_least(1));
+  add("--steps", options.steps, "Total optimizer steps, if the method needs them")->check(at_least(1));
+  add("--steps-per-epoch", options.steps_per_epoch, "Optimizer steps per epoch, if the method needs them")
+      ->check(at_least(1));
+  add("--share", options.share,
+      "Copy this file or directory from the first machine before each start; repeatable")
       ->allow_extra_args(false);
-  app.add_option("--workdir", flags.settings.working_directory,
-                 "Working directory on all hosts (default: the current one)");
-  app.add_option("--output-filename", flags.settings.output_directory,
-                 "Directory for rank.N.out and rank.N.err");
-  app.add_flag("--no-prefix", flags.settings.no_prefix, "Do not prefix output lines with the rank");
-  app.add_flag("--verbose", flags.settings.verbose, "Log process starts and exits");
-  // Internal: the launcher passes this flag when it starts its agent on each host (see launcher/agent.h).
-  app.add_flag("--agent", flags.agent, "")->group("");
+}
+
+void add_supervision_flags(CLI::App& app, LaunchFlags& flags) {
+  const auto add = [&app](const char* name, auto& value, const char* help) {
+    return app.add_option(name, value, help)->check(at_least(0))->capture_default_str();
+  };
+  add("--min-ranks", flags.options.min_ranks,
+      "Continue after a failure while this many ranks remain; 0 means all")
+      ->group("Flags for --no-python");
+  add("--respawn", flags.settings.respawns,
+      "Restarts of each failed rank, which then rejoins; requires --min-ranks")
+      ->group("Flags for --no-python");
+  add("--grace", flags.settings.grace_s,
+      "Seconds that the remaining ranks get to exit after a failure, and again after SIGTERM");
+  add("--stop-timeout", flags.settings.stop_timeout_s,
+      "Seconds between the first Ctrl-C or SIGTERM and killing all ranks");
+  app.add_flag("--verbose", flags.settings.verbose, "Log the start and the exit of each rank");
+}
+
+// Moves an invitation with a secret from the command line to the environment, which other users cannot read.
+void hide_invitation(char* value) {
+  constexpr std::size_t secret_digits = 64;
+  if (value == nullptr || std::string_view(value).find('@') != secret_digits) return;
+  setenv(invitation_variable, value, 1);  // NOLINT(concurrency-mt-unsafe): there is one thread
+  std::memset(value, 0, std::strlen(value));
 }
 
 }  // namespace
 
-int normalize_launch_args(const CLI::App& program, int argc, char** argv) {
-  static char long_form[] = "--np";
+int split_launch_args(const CLI::App& program, int argc, char** argv) {
+  constexpr std::string_view join = "--join";
   if (argc < 2 || std::string_view(argv[1]) != "launch") return argc;
   const CLI::App& app = *program.get_subcommand("launch");
-  for (int i = 2; i < argc; ++i) {
-    if (std::string_view(argv[i]) == "-np") argv[i] = long_form;
-    const std::string arg = argv[i];
-    if (!arg.starts_with('-')) return argc;
-    if (arg == "--") {
-      std::copy(argv + i + 1, argv + argc + 1, argv + i);
-      return argc - 1;
-    }
-    const CLI::Option* flag = app.get_option_no_throw(arg);
-    if (flag != nullptr && flag->get_items_expected_max() > 0) ++i;  // skip the flag's value
+  int kept = 2, next = 2;
+  while (next < argc && argv[next][0] == '-' && std::string_view(argv[next]) != "--") {
+    const std::string name = std::string(argv[next]).substr(0, std::strcspn(argv[next], "="));
+    const CLI::Option* const flag = app.get_option_no_throw(name);
+    if (flag == nullptr) reject_unknown_flag(app, "launch", name);
+    const bool is_joined = argv[next][name.size()] == '=';
+    const int words = !is_joined && flag->get_items_expected_max() > 0 && next + 1 < argc ? 2 : 1;
+    char* const value = is_joined ? argv[next] + name.size() + 1 : argv[next + 1];
+    if (name == join) hide_invitation(value);
+    const bool is_hidden = name == join && value != nullptr && *value == '\0';
+    if (!is_hidden) kept = static_cast<int>(std::copy_n(argv + next, words, argv + kept) - argv);
+    next += words;
   }
-  return argc;
+  if (next < argc && std::string_view(argv[next]) == "--") ++next;
+  launched_words().assign(argv + next, argv + argc);
+  return kept;
 }
 
 void add_launch_command(CLI::App& program) {
-  auto [app, flags] =
-      add_command<LaunchFlags>(program, "launch", "Start a job on local and remote hosts", execute);
-  app.prefix_command();
+  auto [app, flags] = add_command<LaunchFlags>(
+      program, "launch", "Start this machine's ranks of a job, in place of torchrun", execute);
   app.footer(
-      "These flags are for a command, as in: tacit launch -n 4 -- tacit run --backend tcp\n\n"
-      "A Python script in its place runs as a DDP job over slow links:\n"
-      "  tacit launch --nnodes 2 --nproc-per-node 8 train.py\n"
-      "  TACIT_INVITATION=... tacit launch train.py\n"
-      "That has its own flags, such as --method and --share; see tacit launch --help train.py");
-  add_process_flags(app, flags);
-  add_site_flags(app, flags.settings);
-  add_network_flags(app, flags);
-  add_timeout_flags(app, flags.settings);
-  add_environment_flags(app, flags);
+      "The flags are followed by a script and its arguments:\n"
+      "  first$  tacit launch --nnodes 2 --nproc-per-node 8 train.py --lr 3e-4\n"
+      "  other$  TACIT_INVITATION=... tacit launch train.py --lr 3e-4\n"
+      "Or by a program:\n"
+      "  tacit launch --nproc-per-node 4 --no-python tacit run --backend tcp");
+  app.add_option("--join", flags.join,
+                 "Join another machine's job with its invitation, or a file that contains it (default: "
+                 "TACIT_INVITATION)");
+  app.add_option("--mbit", flags.options.mbit, "Emulate a link by limiting each site's bandwidth, in Mbit/s")
+      ->check(above_zero());
+  add_torchrun_flags(app, flags);
+  add_script_flags(app, flags.options);
+  add_supervision_flags(app, flags);
   flags.app = &app;
 }
 

@@ -40,7 +40,7 @@ void reject_extra_args(const CLI::App& parent, const std::string& prefix = "") {
   for (const CLI::App* app : parent.get_subcommands()) {
     const std::string name = prefix + app->get_name();
     const std::vector<std::string> extras = app->remaining();
-    if (!extras.empty() && !app->get_prefix_command()) {  // for `launch`, the extras are the command
+    if (!extras.empty()) {
       if (extras.front().starts_with("-")) reject_unknown_flag(*app, name, extras.front());
       fail("{}: unexpected argument '{}'; see tacit {} --help", name, extras.front(), name);
     }
@@ -74,15 +74,14 @@ int run_program(int argc, char** argv) {
   program.allow_extras();
   program.require_subcommand(0, 1);  // later command names are plain arguments
   program.parse_complete_callback([&program] { reject_extra_args(program); });
-  for (const auto add :
-       {add_run_command, add_compare_command, add_list_command, add_topology_command, add_doctor_command,
-        add_reproduce_command, add_bench_command, add_launch_command, add_trial_command, add_evaluate_command,
-        add_export_command, add_report_command, add_watch_command, add_status_command, add_plan_command,
-        add_simulate_command, add_help_command})
+  for (const auto add : {add_run_command, add_compare_command, add_list_command, add_topology_command,
+                         add_doctor_command, add_reproduce_command, add_bench_command, add_launch_command,
+                         add_trial_command, add_evaluate_command, add_export_command, add_report_command,
+                         add_watch_command, add_plan_command, add_simulate_command, add_help_command})
     add(program);
-  delegate_to_python(program, argc, argv);
+  delegate_trial(argc, argv);
   try {
-    program.parse(normalize_launch_args(program, argc, argv), argv);  // also runs the command
+    program.parse(split_launch_args(program, argc, argv), argv);  // also runs the command
   } catch (const CLI::ParseError& error) {
     if (error.get_exit_code() == 0) return program.exit(error);
     const auto parsed = program.get_subcommands();

@@ -210,7 +210,6 @@ class RowRunner {
     if (job.recipe.seed != shared.seed) reseed(loaded, shared.seed = job.recipe.seed);
     Run result;
     Method method = make_method(job.recipe);
-    if (loaded.backend->connects_sites()) method.connect_sites();
     if (context_.find("record_consensus") != nullptr) {
       const Schedule recorded = *method.schedule;
       method.schedule = make_schedule<RecordingState>(recorded, recorded, std::ref(result.consensus));

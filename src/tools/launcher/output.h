@@ -6,15 +6,11 @@
 
 #include <cerrno>
 #include <cstring>
-#include <filesystem>
-#include <map>
 #include <string>
 #include <string_view>
 #include <utility>
 
 #include "base/error.h"
-#include "launcher/agent.h"
-#include "launcher/launch.h"
 #include "launcher/process.h"
 
 namespace tacit::launch {
@@ -58,67 +54,61 @@ class LinePrefixer {
   bool after_cr_ = false;  // the last byte was a carriage return that ended a line
 };
 
-class Output {
+// One standard stream of a rank, if the launcher prefixes its lines or copies them to a file.
+class Capture {
  public:
-  Output(const Settings& settings, const Plan& plan, const Stream& signals) : signals_(signals) {
-    const std::string& directory = settings.output_directory;
-    std::error_code error;
-    if (!directory.empty()) std::filesystem::create_directories(directory, error);
-    if (error) fail("launch: cannot create directory {}: {}", directory, error.message());
-    for (const Host& host : plan.hosts) {
-      for (int rank = host.first_rank; rank < host.first_rank + host.slots; ++rank) {
-        const LinePrefixer lines(settings.no_prefix || plan.size == 1 ? "" : fmt::format("[{}] ", rank));
-        RankOutput& rank_output = ranks_.emplace(rank, RankOutput{lines, lines}).first->second;
-        if (directory.empty()) continue;
-        rank_output.out_file = create(fmt::format("{}/rank.{}.out", directory, rank));
-        rank_output.err_file = create(fmt::format("{}/rank.{}.err", directory, rank));
-      }
-    }
+  // `target` must outlive the capture. `path` may be empty.
+  Capture(Stream& target, std::string prefix, const std::string& path)
+      : target_(target), lines_(std::move(prefix)) {
+    if (path.empty()) return;
+    file_ = Stream(open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0666));
+    if (!file_.open()) fail("launch: cannot write {}: {}", path, std::strerror(errno));
   }
 
-  // Blocks until all output is flushed or another signal arrives.
-  ~Output() {
-    while (next_signal(signals_) == 0 && !(out.empty() && err.empty()))
+  // Forwards what is available. Returns false if there was nothing.
+  bool forward(Stream& pipe) {
+    const std::string bytes = pipe.read();
+    target_.put(lines_.put(bytes));
+    for (file_.put(bytes); !file_.empty();) file_.flush();
+    if (file_.error() != 0)
+      fail("launch: cannot write a rank's output file: {}", std::strerror(file_.error()));
+    return !bytes.empty();
+  }
+
+  // Forwards the rest after the rank has exited. Bounded, because its orphans may keep writing.
+  void finish(Stream& pipe) {
+    for (int i = 0; i < 32 && forward(pipe); ++i) continue;
+    target_.put(lines_.end());
+    pipe.close();
+  }
+
+ private:
+  Stream& target_;
+  LinePrefixer lines_;
+  Stream file_;
+};
+
+// The launcher's own standard streams, which never block it.
+class Output {
+ public:
+  explicit Output(const Stream& signals) : signals_(signals) {}
+  ~Output() { flush(); }
+
+  // Blocks until all output is written or another signal arrives.
+  void flush() {
+    while (!(out.empty() && err.empty()) && next_signal(signals_) == 0)
       wait_for({&signals_}, {&out, &err}, 1);
   }
 
-  // Forwards a chunk of a rank's output (MessageKind::out or MessageKind::err).
-  void forward(const Message& message) {
-    const bool is_stdout = message.kind == MessageKind::out;
-    RankOutput& rank_output = ranks_.at(message.rank);
-    (is_stdout ? out : err).put((is_stdout ? rank_output.out : rank_output.err).put(message.text));
-    Stream& file = is_stdout ? rank_output.out_file : rank_output.err_file;
-    for (file.put(message.text); !file.empty();) file.flush();
-    if (file.error() != 0) fail("launch: cannot write a rank's output file: {}", std::strerror(file.error()));
-  }
-
-  // Flushes the unterminated last lines of a rank that has exited.
-  void end(int rank) {
-    out.put(ranks_.at(rank).out.end());
-    err.put(ranks_.at(rank).err.end());
-  }
-
   // Prints a message from the launcher itself.
-  void log(const std::string& text) { err.put("tacit launch: " + text + '\n'); }
+  void log(const std::string& text) { err.put("tacit: " + text + '\n'); }
   // Returns whether the caller should stop adding output for now.
   [[nodiscard]] bool full() const { return out.full() || err.full(); }
 
   Stream out = Stream::for_shared(STDOUT_FILENO), err = Stream::for_shared(STDERR_FILENO);
 
  private:
-  struct RankOutput {
-    LinePrefixer out, err;
-    Stream out_file{}, err_file{};
-  };
-
-  static Stream create(const std::string& path) {
-    Stream file(open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0666));
-    if (!file.open()) fail("launch: cannot write {}: {}", path, std::strerror(errno));
-    return file;
-  }
-
   const Stream& signals_;
-  std::map<int, RankOutput> ranks_;  // by rank
 };
 
 }  // namespace tacit::launch

@@ -144,7 +144,8 @@ int next_signal(const Stream& signals) {
   return 0;
 }
 
-Child spawn(const std::vector<std::string>& command, const std::vector<std::string>& environment, Role role) {
+Child spawn(const std::vector<std::string>& command, const std::vector<std::string>& environment,
+            bool uses_pipes) {
   // Raise this process's open file limit to the maximum. Children get the original limit.
   static const rlimit files = [] {
     rlimit found{}, raised{};
@@ -153,21 +154,22 @@ Child spawn(const std::vector<std::string>& command, const std::vector<std::stri
     setrlimit(RLIMIT_NOFILE, &raised);
     return found;
   }();
-  Pipe in, out, err, report;
+  Pipe out, err, report;
   const std::vector<char*> arguments = pointers_to(command), variables = pointers_to(environment);
   const pid_t parent = getpid(), pid = fork();
   if (pid == 0) {  // no allocation is allowed in the child
     setsid();
-    if (role == Role::rank) prctl(PR_SET_PDEATHSIG, SIGKILL);
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != parent) _exit(127);  // the parent exited before prctl took effect
     sigset_t none;
     sigemptyset(&none);
     sigprocmask(SIG_SETMASK, &none, nullptr);
     std::signal(SIGPIPE, SIG_DFL);  // undo the parent's SIG_IGN
     setrlimit(RLIMIT_NOFILE, &files);
-    dup2(role == Role::rank ? open("/dev/null", O_RDONLY | O_CLOEXEC) : in.read.get(), STDIN_FILENO);
-    dup2(out.write.get(), STDOUT_FILENO);
-    dup2(err.write.get(), STDERR_FILENO);
+    if (uses_pipes) {
+      dup2(out.write.get(), STDOUT_FILENO);
+      dup2(err.write.get(), STDERR_FILENO);
+    }
     environ = const_cast<char**>(variables.data());  // execvp reads PATH from it
     execvp(arguments.front(), arguments.data());
     [[maybe_unused]] const ssize_t written = write(report.write.get(), &errno, sizeof errno);
@@ -177,9 +179,9 @@ Child spawn(const std::vector<std::string>& command, const std::vector<std::stri
   report.write.close();  // so that the read returns end of file after a successful exec
   while (read(report.read.get(), &error, sizeof error) < 0 && errno == EINTR) continue;
   if (error != 0 && pid > 0) waitpid(pid, nullptr, 0);
-  if (role == Role::rank) in.write.close();
-  for (const Stream* own : {&in.write, &out.read, &err.read}) fcntl(own->get(), F_SETFL, O_NONBLOCK);
-  return {pid, error, std::move(in.write), std::move(out.read), std::move(err.read)};
+  if (!uses_pipes) return {pid, error, Stream(), Stream()};
+  for (const Stream* own : {&out.read, &err.read}) fcntl(own->get(), F_SETFL, O_NONBLOCK);
+  return {pid, error, std::move(out.read), std::move(err.read)};
 }
 
 int exit_code(int status) {

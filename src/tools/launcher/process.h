@@ -58,19 +58,17 @@ Stream catch_signals(std::initializer_list<int> numbers);
 // Returns the next pending signal other than SIGCHLD, or 0.
 int next_signal(const Stream& signals);
 
-// An agent has a pipe for standard input and outlives this process in order to clean up. A rank reads
-// /dev/null and is killed when this process exits for any reason.
-enum class Role { agent, rank };
-
 struct Child {
-  pid_t pid;
-  int error;            // errno if it could not be started
-  Stream in, out, err;  // the parent's ends of the pipes
+  pid_t pid = 0;
+  int error = 0;            // errno if it could not be started
+  Stream out{-1}, err{-1};  // the parent's ends of the pipes, if any
 };
 
 // Starts a process in its own session and process group, so that Ctrl-C does not reach it. The program is
-// looked up in the PATH of `environment`. Returns after exec has succeeded or failed.
-Child spawn(const std::vector<std::string>& command, const std::vector<std::string>& environment, Role role);
+// looked up in the PATH of `environment`. It is killed when this process exits for any reason. Returns after
+// exec has succeeded or failed. Without `uses_pipes`, it writes to this process's standard streams.
+Child spawn(const std::vector<std::string>& command, const std::vector<std::string>& environment,
+            bool uses_pipes);
 
 // Convert a waitpid status to a shell exit code, or to text such as "exited with code 3".
 int exit_code(int status);

@@ -64,8 +64,8 @@ bool equal_in_constant_time(std::string_view a, std::string_view b) {
 // The routes and the cached report. Handlers run concurrently.
 class LiveReport::Routes final : public HttpHandler {
  public:
-  Routes(std::vector<std::string> paths, std::function<Report()> render, std::string token)
-      : paths_(std::move(paths)), render_(std::move(render)), token_(std::move(token)) {}
+  Routes(std::vector<std::string> paths, std::string token)
+      : paths_(std::move(paths)), token_(std::move(token)) {}
 
   std::optional<HttpResponse> screen(const HttpRequest& request) const override {
     if (request.path == "/health") return HttpResponse{"200 OK", "ok\n"};
@@ -91,8 +91,7 @@ class LiveReport::Routes final : public HttpHandler {
   // Ends all event streams with the final report.
   void close() {
     const std::lock_guard lock(mutex_);
-    // Logs have final records to show, whereas `render_` might wait for an unreachable job.
-    next_render_ = render_ ? std::chrono::steady_clock::time_point::max() : std::chrono::steady_clock::now();
+    next_render_ = std::chrono::steady_clock::now();
     closing_ = true;
     changed_.notify_all();
   }
@@ -144,8 +143,7 @@ class LiveReport::Routes final : public HttpHandler {
     const auto start = std::chrono::steady_clock::now();
     if (start < next_render_) return;
     const auto runs = read_runs();
-    if (std::exchange(stale_, false) || render_) {
-      if (render_) report_ = render_();
+    if (std::exchange(stale_, false)) {
       if (!runs.empty()) report_ = make_report(runs);
       const bool running = runs.empty() || std::ranges::any_of(runs, [](const RunLog* run) {
                              return run->stop_reason.empty();
@@ -155,13 +153,12 @@ class LiveReport::Routes final : public HttpHandler {
       ++version_;
     }
     const auto now = std::chrono::steady_clock::now();
-    next_render_ = now + (render_ ? 1s : render_backoff * (now - start));
+    next_render_ = now + render_backoff * (now - start);
   }
 
   const std::vector<std::string> paths_;
-  const std::function<Report()> render_;  // may be empty
-  const std::string token_;               // empty on loopback
-  std::mutex mutex_;                      // guards all members below
+  const std::string token_;  // empty on loopback
+  std::mutex mutex_;         // guards all members below
   std::condition_variable changed_;
   std::map<std::filesystem::path, RunLogReader> readers_;
   Report report_{"tacit",
@@ -173,18 +170,9 @@ class LiveReport::Routes final : public HttpHandler {
 };
 
 LiveReport::LiveReport(const std::string& address, std::vector<std::string> paths) {
-  listen(address, std::move(paths), {});
-}
-
-LiveReport::LiveReport(const std::string& address, std::function<Report()> render) {
-  listen(address, {}, std::move(render));
-}
-
-void LiveReport::listen(const std::string& address, std::vector<std::string> paths,
-                        std::function<Report()> render) {
   const auto [host, port] = parse_listen_address(address);
   const std::string token = is_loopback_host(host) ? "" : random_hex(16);
-  routes_ = std::make_unique<Routes>(std::move(paths), std::move(render), token);
+  routes_ = std::make_unique<Routes>(std::move(paths), token);
   try {
     server_ = std::make_unique<HttpServer>(host, *port, *routes_);
   } catch (const std::system_error&) {

@@ -1,12 +1,9 @@
 // HTTP server for the report and Prometheus metrics of running jobs. It only reads the runs' log files.
 #pragma once
 
-#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
-
-#include "report/report.h"
 
 namespace tacit {
 
@@ -17,8 +14,6 @@ class LiveReport {
   // Serves the runs in `paths`, including runs that start later. `address` is PORT (loopback only) or
   // ADDRESS:PORT, in which case clients need the token in url(). Throws Error if it cannot listen.
   LiveReport(const std::string& address, std::vector<std::string> paths);
-  // Serves the result of `render` instead, which is called about once a second while there are clients.
-  LiveReport(const std::string& address, std::function<Report()> render);
   // Sends the final report to connected browsers. Waits at most two seconds for slow clients.
   ~LiveReport();
 
@@ -26,8 +21,6 @@ class LiveReport {
 
  private:
   class Routes;
-
-  void listen(const std::string& address, std::vector<std::string> paths, std::function<Report()> render);
 
   std::unique_ptr<Routes> routes_;
   std::unique_ptr<HttpServer> server_;

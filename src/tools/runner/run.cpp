@@ -18,12 +18,6 @@ Key seed_key(const RunConfig& run) {
   return Key(static_cast<std::uint64_t>(run.method.recipe.seed));
 }
 
-std::shared_ptr<const Method> method_for(const Recipe& recipe, const Backend& backend) {
-  auto method = std::make_shared<Method>(make_method(recipe));
-  if (backend.connects_sites()) method->connect_sites();
-  return method;
-}
-
 // Only neural models report partial gradients, and only their steps are slow enough to need timing.
 bool needs_step_time(const Workload& workload) {
   if (!workload.backend->simulated() || !workload.task->reports_gradient_progress()) return false;
@@ -91,7 +85,7 @@ Run::Run(const std::shared_ptr<const Method>& owned_method, const Workload& work
 }
 
 Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested)
-    : Run(method_for(recipe, *workload.backend), workload) {
+    : Run(std::make_shared<Method>(make_method(recipe)), workload) {
   info.name = name;
   info.task = print(workload.task_spec);
   describe_backend(workload.backend_spec);

@@ -43,7 +43,6 @@ bool Trainer::advance() {
   synchronizer_->begin_phase();
   for (;;) {
     switch (synchronizer_->poll()) {
-      case Synchronizer::Need::report: synchronizer_->submit_report(site_report()); break;
       case Synchronizer::Need::batch:
         synchronizer_->submit_batch(compute_gradient(synchronizer_->step()));
         break;
@@ -57,20 +56,9 @@ bool Trainer::advance() {
   }
 }
 
-// A task has a fixed batch, so a simulated site's part determines only its time and its weight.
-StepReport Trainer::site_report() const {
-  constexpr int parts_per_site = 16;
-  StepReport report;
-  report.batch.groups = parts_per_site * engine_.size();
-  return report;
-}
-
 BatchResult Trainer::compute_gradient(long step) {
   Node& node = synchronizer_->node();
   const int rank = engine_.rank();
-  if (node.method().connects_sites())
-    dynamic_cast<SiteClock&>(engine_).set_batch_scale(synchronizer_->record().fraction(rank) *
-                                                      engine_.size());
   if (!shards_.has_data(rank, step)) return {.out_of_data = true};
   const Key key = key_.at(static_cast<std::uint64_t>(rank)).at(static_cast<std::uint64_t>(step));
   const Vec parameters = node.model().span();

@@ -28,7 +28,6 @@ class Trainer final : public NodeProgram, private LocalTask {
 
  private:
   BatchResult compute_gradient(long step);
-  [[nodiscard]] StepReport site_report() const;
 
   void initialize(Synchronizer& synchronizer) override;
   CheckpointWriter& checkpoints() override { return checkpointer_; }

@@ -98,13 +98,8 @@ void ChurnSimulator::begin_step(int rank) {
   for (int member = 0; member < total_nodes_; ++member) {
     if (contains(members_, member)) continue;
     const bool is_drawn = step_key.at(static_cast<std::uint64_t>(member)).uniform() < churn_.rejoin_prob;
-    if (churn_.prepare_join ? churn_.prepare_join(member) : is_drawn) joining_.push_back(member);
+    if (is_drawn) joining_.push_back(member);
   }
-}
-
-void ChurnSimulator::defer_joins(bool defers) {
-  defers_joins_ = defers;
-  if (admits_nodes()) throw MembershipChanged();
 }
 
 void ChurnSimulator::check_interrupted(int rank, long progress) const {

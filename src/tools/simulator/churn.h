@@ -27,9 +27,6 @@ struct ChurnConfig {
   int min_ranks = 1;               // quorum needed to continue
   Key key{0};
   std::vector<GenerationRecord> replay;
-  // Optional, in place of `rejoin_prob`. Runs an absent node for one step, such as a site that downloads the
-  // model, and returns whether it asks to join.
-  std::function<bool(int member)> prepare_join = {};
 };
 // Parses the spec arguments that control random membership changes.
 ChurnConfig parse_churn_config(Args& args, int nodes);
@@ -54,9 +51,6 @@ class ChurnSimulator {
   }
   // Samples the failures and rejoins of a step.
   void begin_step(int rank);
-  // Implement the functions of Backend. Only rank 0 may call the first two.
-  void defer_joins(bool defers);
-  [[nodiscard]] bool has_deferred_joins() const { return defers_joins_ && !joining_.empty(); }
   void leave() { has_departure_ = true; }
   // Throws MembershipChanged if the node detects the change now. Called wherever it may wait.
   void check_interrupted(int rank, long progress) const;
@@ -83,7 +77,7 @@ class ChurnSimulator {
     bool failed = false, interrupted = false;
   };
 
-  [[nodiscard]] bool admits_nodes() const { return !defers_joins_ && !joining_.empty(); }
+  [[nodiscard]] bool admits_nodes() const { return !joining_.empty(); }
   [[nodiscard]] const NodeState& at(int rank) const { return nodes_[static_cast<std::size_t>(rank)]; }
   NodeState& at(int rank) { return nodes_[static_cast<std::size_t>(rank)]; }
 
@@ -95,7 +89,6 @@ class ChurnSimulator {
   std::vector<int> joining_;
   std::vector<NodeState> nodes_;
   bool changed_ = false;
-  bool defers_joins_ = false;
   std::atomic<bool> has_departure_ = false;  // a node that finishes now has left the job
 };
 
@@ -108,11 +101,7 @@ class LocalBackend : public Backend {
   std::vector<int> joined_members() const final { return joined_; }
   long generation() const final { return generation_; }
   void run(const NodeFactory& make) final;
-  void defer_joins(bool defers) final { simulator_->defer_joins(defers); }
-  bool has_deferred_joins() const final { return simulator_->has_deferred_joins(); }
   void leave() final { simulator_->leave(); }
-  // Simulated sites wait only for announced departures, which happen in the same phase.
-  void await_membership_change(double /*seconds*/) final { throw MembershipChanged(); }
 
  private:
   // Runs one generation until all nodes finish or the membership changes, then calls save_survivors().

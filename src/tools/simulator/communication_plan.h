@@ -113,11 +113,8 @@ struct Footprint {
 struct Cluster {
   SimSettings backend;
   bool overlap_gradients = false;  // whether bucketed gradients overlap with the backward pass
-  bool has_sites = false;          // whether `auto` plans for sites, which never block
 
-  [[nodiscard]] Horizon horizon(long steps) const {
-    return {.steps = steps, .nodes = backend.nodes, .has_sites = has_sites || !backend.speeds.empty()};
-  }
+  [[nodiscard]] Horizon horizon(long steps) const { return {.steps = steps, .nodes = backend.nodes}; }
 };
 
 // Computes the footprint by stepping through the schedule and the graph. A schedule that adapts to the link

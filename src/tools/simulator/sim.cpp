@@ -9,7 +9,6 @@
 
 #include "base/error.h"
 #include "simulator/mailboxes.h"
-#include "simulator/site_traffic.h"
 
 namespace tacit {
 namespace {
@@ -58,27 +57,10 @@ std::span<std::byte> shared_block(std::vector<ReceiveBufferPool::Block>& blocks,
 // slice of every all-reduce that all members have posted, and complete_all_reduces() finishes them.
 class SimNetwork : public Mailboxes {
  public:
-  SimNetwork(const NetworkModel& model, int nodes, bool connects_sites)
-      : Mailboxes(nodes, /*blocking=*/false),
-        model_(model),
-        clocks_(static_cast<std::size_t>(nodes)),
-        connects_sites_(connects_sites) {
-    if (!connects_sites) return;
-    coordinator_fraction_ = site_traffic::available_fraction(0, nodes, model.inter_host.s_per_byte);
-    member_fraction_ = site_traffic::available_fraction(1, nodes, model.inter_host.s_per_byte);
-  }
+  SimNetwork(const NetworkModel& model, int nodes)
+      : Mailboxes(nodes, /*blocking=*/false), model_(model), clocks_(static_cast<std::size_t>(nodes)) {}
 
   NodeClock& clock(int rank) { return clocks_[static_cast<std::size_t>(rank)]; }
-
-  // Returns the bytes with which a message occupies a link. Only sites are charged for headers.
-  [[nodiscard]] double wire_bytes(Channel channel, const Message& message) const {
-    return connects_sites_ ? site_traffic::message_bytes(channel, message)
-                           : static_cast<double>(message.size());
-  }
-  // Returns the fraction of a node's outgoing link that the control plane leaves.
-  [[nodiscard]] double available_fraction(int rank) const {
-    return rank == 0 ? coordinator_fraction_ : member_fraction_;
-  }
 
   // Called by the first member of each group.
   void add_all_reduce(const AllReduceOp& op) {
@@ -108,11 +90,7 @@ class SimNetwork : public Mailboxes {
   }
 
   [[nodiscard]] double all_reduce_s(const AllReduceOp& op) const {
-    if (!connects_sites_ || op.group.count == 1)
-      return model_.all_reduce_s(op.group, static_cast<double>(op.size()));
-    const double sent_bytes = site_traffic::all_reduce_bytes(op) / available_fraction(op.group.first);
-    const double vectors_sent = 2.0 * (op.group.count - 1) / op.group.count;
-    return model_.all_reduce_s(op.group, sent_bytes / vectors_sent);
+    return model_.all_reduce_s(op.group, static_cast<double>(op.size()));
   }
 
   // Returns the scalars through each member's own slot. All members finish at the same simulated time.
@@ -141,14 +119,12 @@ class SimNetwork : public Mailboxes {
 
   const NetworkModel& model_;
   std::vector<NodeClock> clocks_;
-  const bool connects_sites_;
-  double coordinator_fraction_ = 1, member_fraction_ = 1;
   std::mutex mutex_;
   std::vector<AllReduceOp> all_reduces_;
   std::vector<double> sums_;
 };
 
-class SimEngine final : public MailboxEngine, public SiteClock {
+class SimEngine final : public MailboxEngine {
  public:
   SimEngine(SimNetwork& network, ChurnSimulator& churn, int rank, const SimSettings& settings, Worker& worker)
       : MailboxEngine(network, churn, rank),
@@ -176,12 +152,9 @@ class SimEngine final : public MailboxEngine, public SiteClock {
       clock_.now_s += now_s - cpu_begin_s_;
       cpu_begin_s_ = now_s;
     } else {
-      const double speed = settings_.speeds.empty() ? 1 : settings_.speeds[static_cast<std::size_t>(rank_)];
-      clock_.now_s += batch_scale_ * settings_.compute.seconds(rank_, step) / speed;
+      clock_.now_s += settings_.compute.seconds(rank_, step);
     }
   }
-
-  void set_batch_scale(double scale) override { batch_scale_ = scale; }
 
   void charge_copy(double bytes) override { clock_.now_s += bytes * settings_.compute.copy_s_per_byte; }
 
@@ -193,12 +166,11 @@ class SimEngine final : public MailboxEngine, public SiteClock {
     for (std::size_t k = 0; k < slot.to.size(); ++k) {
       const std::size_t index = (static_cast<std::size_t>(successor) + k) % slot.to.size();
       const Link& link = settings_.network.link(rank_, slot.to[index]);
-      double bytes = network_.wire_bytes(exchange.channel, exchange.message_for(index));
-      if (k == 0 && exchange.is_confirmed) bytes += network_.wire_bytes(exchange.channel, {});
-      const double sent_s = clock_.send(link.busy_s(bytes) / network_.available_fraction(rank_));
+      const auto bytes = static_cast<double>(exchange.message_for(index).size());
+      const double sent_s = clock_.send(link.busy_s(bytes));
       slot.arrival_s[index] = sent_s + link.latency_s;
     }
-    if (exchange.channel != Channel::record) round_sent_s_ = clock_.sends_until_s;
+    round_sent_s_ = clock_.sends_until_s;
   }
 
   void on_all_reduce(const AllReduceOp& op, Slot& slot) override {
@@ -239,19 +211,13 @@ class SimEngine final : public MailboxEngine, public SiteClock {
     if (round.is_all_reduce) {
       clock_.now_s = std::max(clock_.now_s, round.own_slot->arrival_s.front());
       if (!round.reduction.is_diagnostic()) round_sent_s_ = clock_.sends_until_s;
-    } else if (round.channel == Channel::record) {
-      // A record may be read before a round that arrived earlier, which must not queue behind it.
-      for (std::size_t k = 0; k < round.from.size(); ++k) {
-        const Slot& slot = *round.slots[k];
-        clock_.now_s = std::max(clock_.now_s, slot.arrival_s[slot.index_of(rank_)]);
-      }
     } else {
       arrivals_.clear();
       for (std::size_t k = 0; k < round.from.size(); ++k) {
         const Slot& slot = *round.slots[k];
         const Link& link = settings_.network.link(round.from[k], rank_);
         arrivals_.push_back({slot.arrival_s[slot.index_of(rank_)],
-                             link.busy_s(network_.wire_bytes(round.channel, round.messages[k]))});
+                             link.busy_s(static_cast<double>(round.messages[k].size()))});
       }
       clock_.receive(arrivals_);
     }
@@ -264,7 +230,6 @@ class SimEngine final : public MailboxEngine, public SiteClock {
   NodeClock& clock_;
   std::size_t scratch_blocks_ = 0;  // requested so far
   double cpu_begin_s_ = 0;
-  double batch_scale_ = 1;
   double round_sent_s_ = 0;  // when the last message other than a record left this node
   std::vector<Arrival> arrivals_;
 };
@@ -275,7 +240,7 @@ class Simulation {
   Simulation(const SimSettings& settings, int nodes, ChurnSimulator& churn)
       : threads_(std::min(settings.threads, nodes)),
         churn_(churn),
-        network_(settings.network, nodes, !settings.speeds.empty()),
+        network_(settings.network, nodes),
         barrier_(threads_),
         workers_(static_cast<std::size_t>(threads_)) {
     for (int rank = 0; rank < nodes; ++rank)
@@ -352,15 +317,10 @@ class SimBackend final : public LocalBackend {
       : LocalBackend(settings.nodes, settings.churn), settings_(settings) {}
 
   bool simulated() const override { return true; }
-  bool connects_sites() const override { return !settings_.speeds.empty(); }
 
  private:
   void run_generation(const NodeFactory& make, ChurnSimulator& churn) override {
-    SimSettings current = settings_;  // with the speeds by rank
-    current.speeds.clear();
-    for (const int member : connects_sites() ? members() : std::vector<int>())
-      current.speeds.push_back(settings_.speeds[static_cast<std::size_t>(member) % settings_.speeds.size()]);
-    Simulation(current, nodes(), churn).run(make);
+    Simulation(settings_, nodes(), churn).run(make);
   }
 
   const SimSettings settings_;
@@ -433,13 +393,6 @@ SimSettings parse_sim_settings(Args& args) {
   sim.churn = parse_churn_config(args, sim.nodes);
   sim.churn.replay = std::move(recorded.generations);
   sim.churn.key = sim.compute.key;
-  sim.speeds = args.number_list("sites", std::vector<double>(),
-                                "Makes the nodes sites with these relative speeds, repeated as necessary",
-                                greater_than(0));
-  if (!sim.speeds.empty() && (sim.compute.measured || sim.compute.step_s == 0))
-    fail("sim: sites require a positive step_ms, and measured=false");
-  if (!sim.speeds.empty() && !replay_file.empty())
-    fail("sim: replay is not for sites; repeat a simulated run with its settings and seed instead");
   sim.threads = std::min(sim.threads, sim.nodes);
   return sim;
 }

@@ -32,15 +32,6 @@ struct SimSettings {
   NetworkModel network;
   ComputeModel compute;
   ChurnConfig churn;
-  std::vector<double> speeds = {};  // by member, if the nodes are sites
-};
-
-// The clock of a simulated site, which its engine implements.
-class SiteClock {
- public:
-  virtual ~SiteClock() = default;
-  // Sets the size of the following batches, relative to the one that takes ComputeModel::step_s.
-  virtual void set_batch_scale(double scale) = 0;
 };
 
 // Parses the arguments of `sim(...)`.

@@ -1,7 +1,6 @@
 """Compares tensors without sending them."""
 
 import ctypes
-import itertools
 
 import torch
 
@@ -26,40 +25,14 @@ def checksum(tensor: torch.Tensor) -> int:
     return int(total) % (1 << 64)
 
 
-def add_model_checksums(
-    sums: torch.Tensor, starts: range, span: range, values: torch.Tensor
-) -> None:
-    """Add `tacit_checksum` of a model's elements to the sums of the chunks that contain them.
-
-    The number of device operations does not depend on the number of chunks.
-
-    Args:
-        sums: One integer for each chunk, on the device of `values`.
-        starts: The first element of each chunk.
-        span: The elements to add.
-        values: Their contiguous values.
-    """
-    checksums_of = _host_checksums if values.is_cpu else _device_checksums
+def add_model_checksum(total: torch.Tensor, span: range, values: torch.Tensor) -> None:
+    """Add `tacit_checksum` of a range of a model, with these contiguous values, to an integer."""
+    if values.is_cpu:
+        unsigned = library.tacit_checksum(span.start, len(span), values.data_ptr())
+        total += ctypes.c_int64(unsigned).value
+        return
     for piece in pieces(span, _DEVICE_PIECE):
-        first = (piece.start - starts.start) // starts.step
-        cuts = range(starts[first] + starts.step, piece.stop, starts.step)
-        sums[first : first + len(cuts) + 1].add_(
-            checksums_of(piece, part(values, span, piece), cuts)
-        )
-
-
-def _host_checksums(span: range, values: torch.Tensor, cuts: range) -> torch.Tensor:
-    unsigned = [
-        library.tacit_checksum(start, stop - start, values[start - span.start :].data_ptr())
-        for start, stop in itertools.pairwise([span.start, *cuts, span.stop])
-    ]
-    return torch.tensor([ctypes.c_int64(one).value for one in unsigned], device="cpu")
-
-
-def _device_checksums(span: range, values: torch.Tensor, cuts: range) -> torch.Tensor:
-    totals = _weighted(span, values.view(torch.int32)).cumsum_(0)
-    before_cuts = totals[cuts.start - span.start - 1 : -1 : cuts.step]
-    return torch.cat([totals.new_zeros(1), before_cuts, totals[-1:]]).diff()
+        total += _weighted(piece, part(values, span, piece).view(torch.int32)).sum()
 
 
 def _weighted(span: range, words: torch.Tensor) -> torch.Tensor:

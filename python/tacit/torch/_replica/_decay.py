@@ -71,8 +71,7 @@ class WeightDecay:
         }
         return {
             names[id(parameter)]: self._after_rounding(fraction, weights[names[id(parameter)]])
-            for optimizer in self._replica.optimizers
-            for parameter, fraction in self._fractions(optimizer)
+            for parameter, fraction in self._fractions(self._replica.optimizer)
             if id(parameter) in names
         }
 

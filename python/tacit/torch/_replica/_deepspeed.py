@@ -1,4 +1,4 @@
-"""Presents DeepSpeed's ZeRO optimizer and schedulers as those of PyTorch."""
+"""Presents DeepSpeed's ZeRO optimizer as one of PyTorch."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ZeroOptimizer(torch.optim.Optimizer):
     def of(optimizer: Any) -> ZeroOptimizer:
         """Return the adapter of one of DeepSpeed's optimizers.
 
-        It outlasts the site, because the script then saves its model.
+        It outlasts the job, because the script then saves its model.
         """
         if type(optimizer).__name__ != "DeepSpeedZeroOptimizer":
             raise ConfigError(
@@ -87,14 +87,3 @@ class ZeroOptimizer(torch.optim.Optimizer):
                 )
                 # The remainder of a rejected update may be huge.
                 master.add_(remainder.clamp_(-limit, limit))
-
-
-class Scheduler:
-    """Gives one of DeepSpeed's schedulers a `last_epoch`."""
-
-    def __init__(self, scheduler: Any) -> None:
-        self._inner, self.step = scheduler, scheduler.step
-
-    @property
-    def last_epoch(self) -> int:
-        return int(self._inner.last_batch_iteration + 1)

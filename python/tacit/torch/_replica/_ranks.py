@@ -14,7 +14,6 @@ import torch.distributed as dist
 
 from ..._errors import Error
 from ..._ffi._callbacks import deferring_signals
-from .._device._group import destroy
 
 _Result = TypeVar("_Result")
 _KEEP_ALIVE_S = 5
@@ -33,51 +32,30 @@ def pause_at_exit() -> None:
 
 
 class Ranks:
-    """Ranks of the default process group, or a single process.
+    """The ranks of one site.
 
     Methods are collective. Only a sum of device tensors involves the device.
 
     Args:
-        partition: Divides the default group, whose ranks must all call the constructor. Default:
-            one part.
-        timeout_s: That of the new groups. Default: PyTorch's.
+        sites: Divides the default group, whose ranks must all call the constructor.
+        timeout_s: That of the new groups.
 
     Attributes:
-        members: The global ranks of this rank's part.
-        device_group: Their process group with the script's backend. None means the default group.
+        members: The global ranks of this rank's site.
+        group: Their process group for host memory, unless all sites have one rank.
+        device_group: Their process group with the script's backend.
     """
 
-    def __init__(self, partition: list[list[int]] | None = None, timeout_s: float = 0) -> None:
-        timeout = datetime.timedelta(seconds=timeout_s) if timeout_s else None
-        is_distributed = dist.is_available() and dist.is_initialized()
-        rank, size = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
-        self.partition = partition or [list(range(size))]
-        self.members = next(members for members in self.partition if rank in members)
-        self.rank, self.size = self.members.index(rank), len(self.members)
-        if size > 1:
-            pause_at_exit()
-        has_peers = size > len(self.partition)
-        self.group: Any = (
-            dist.new_subgroups_by_enumeration(self.partition, timeout, backend="gloo")[0]
-            if has_peers
-            else None
-        )
-        self.device_group: Any = (
-            dist.new_subgroups_by_enumeration(partition, timeout)[0] if self.size < size else None
-        )
-
-    def remove(self) -> None:
-        destroy(self.group)
-        destroy(self.device_group)
-
-    def broadcast(self, value: Any) -> Any:
-        """Return rank 0's value."""
-        values = [value]
-        if self.size > 1:
-            dist.broadcast_object_list(
-                values, self.members[0], self.group, device=torch.device("cpu")
-            )
-        return value if self.rank == 0 else values[0]
+    def __init__(self, sites: list[list[int]], timeout_s: float) -> None:
+        timeout = datetime.timedelta(seconds=timeout_s)
+        self.members = next(members for members in sites if dist.get_rank() in members)
+        self.rank = self.members.index(dist.get_rank())
+        self.size = len(self.members)
+        pause_at_exit()
+        self.group: Any = None
+        if dist.get_world_size() > len(sites):
+            self.group, _ = dist.new_subgroups_by_enumeration(sites, timeout, backend="gloo")
+        self.device_group: Any = dist.new_subgroups_by_enumeration(sites, timeout)[0]
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""
@@ -95,11 +73,6 @@ class Ranks:
         if self.size > 1:
             dist.all_reduce(values, group=self.group if values.is_cpu else self.device_group)
         return values
-
-    def barrier(self, timeout_s: float = 0) -> None:
-        """Wait for the other ranks. A timeout of 0 selects that of the group."""
-        if self.size > 1:
-            self.group.barrier().wait(datetime.timedelta(seconds=timeout_s))
 
     def move(self, tensor: torch.Tensor, source: int, target: int) -> None:
         """Copy a tensor in host memory from one rank to another. Only these two take part."""
@@ -125,14 +98,10 @@ class Leader:
 
     A message that equals the previous one is sent as a header alone. That is the usual case in a
     step without a round.
-
-    Attributes:
-        counter: A number that travels from rank 0 in each header.
     """
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
-        self.counter = 0
         self._sent_s = 0.0
         self._last_message = b""
         self._is_in_step = True  # otherwise a call has failed, maybe within a collective
@@ -181,12 +150,11 @@ class Leader:
         self._sent_s = time.monotonic()
 
     def _broadcast(self, data: bytes) -> bytes:
-        """Return rank 0's bytes, and adopt its counter."""
+        """Return rank 0's bytes."""
         source = self._ranks.members[0]
-        header = torch.tensor([self.counter, len(data)], device="cpu")
+        header = torch.tensor([len(data)], device="cpu")
         dist.broadcast(header, source, self._ranks.group)
-        self.counter, size = header.tolist()
-        body = bytearray(data.ljust(size))
+        body = bytearray(data.ljust(int(header)))
         if body:
             dist.broadcast(torch.frombuffer(body, dtype=torch.uint8), source, self._ranks.group)
         return bytes(body)

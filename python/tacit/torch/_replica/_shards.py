@@ -31,20 +31,6 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
         return cast(torch.Tensor, tensor.to_local())
 
 
-def whole(tensor: Any) -> torch.Tensor:
-    """Gather a tensor's shards, if any, on its mesh's device. They may be offloaded. Collective."""
-    if hasattr(tensor, "device_mesh"):
-        tensor = tensor.to(tensor.device_mesh.device_type).full_tensor()
-    return cast(torch.Tensor, tensor)
-
-
-def unwrap(model: torch.nn.Module) -> torch.nn.Module:
-    """Return the model without the wrappers of DDP, DeepSpeed and torch.compile."""
-    while type(model).__name__ in ("DistributedDataParallel", "DeepSpeedEngine", "OptimizedModule"):
-        model = model.get_submodule("module" if hasattr(model, "module") else "_orig_mod")
-    return model
-
-
 def reshard(model: torch.nn.Module) -> None:
     """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
     for module in model.modules():

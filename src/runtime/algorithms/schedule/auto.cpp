@@ -23,8 +23,6 @@ constexpr double max_step_growth = 1.02;  // per round, so that a series of slow
 // Synchronous training may seem this much slower, because a run cannot return to it.
 constexpr double synchronous_margin = 1.05;
 constexpr double typical_codec_s = 1.3e-9;  // per element, on a CPU core; a probe does not measure it
-constexpr double callback_overhead = 10;    // of a site's passes, which its script runs
-constexpr double site_header_bytes = 260;   // per message: frames, the update's norm, TLS and TCP
 constexpr double initial_bits = 0.07;       // until a step without start-up work has been timed
 constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights for the rest
 
@@ -37,18 +35,13 @@ class AutoState final : public ScheduleState {
         replay_(std::move(replay)),
         nodes_(horizon.nodes),
         first_step_(horizon.first_step),
-        has_sites_(horizon.has_sites),
-        wants_probe_(nodes_ > 1 && replay_.empty()),
-        may_average_gradients_(!has_sites_) {
+        wants_probe_(nodes_ > 1 && replay_.empty()) {
     limits_.nodes = nodes_;
-    limits_.may_block = !has_sites_;
-    if (has_sites_) limits_.fixed_bytes += site_header_bytes;
   }
 
   SyncAction at(long step) override {
     if (const auto next = replay_.upper_bound(first_step_ + step); next != replay_.begin())
       plan_ = std::prev(next)->second;
-    if (has_sites_ && nodes_ == 1) return SyncAction::exact;
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
     next_round_ = step + period();
@@ -96,10 +89,7 @@ class AutoState final : public ScheduleState {
     double s_per_byte = std::max((transfer_s - link_.latency_s) / bytes, resolution);
     if (transfer_s < link_.latency_s + times.jitter_s)
       s_per_byte = std::min(s_per_byte, estimate_.s_per_byte());
-    const bool shares_link = times.joining_bytes_per_s > 0;
-    // Rounds of the previous plan must not count as a successful trial of a higher rate.
-    if (active_plan() != plan_) estimate_.postpone_increase();
-    const bool is_faster = !shares_link && estimate_.observe(s_per_byte);
+    const bool is_faster = estimate_.observe(s_per_byte);
     const double codec_s = times.codec_s / planner().codec_cost(measured_message(times.bytes));
     const bool is_first = codec_s_.min() == 0;
     is_first ? codec_s_.fill(codec_s) : codec_s_.add(codec_s);
@@ -110,8 +100,7 @@ class AutoState final : public ScheduleState {
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
     link_.overlaps = times.overlaps;
-    separate_overhead((has_sites_ ? callback_overhead : 1) * times.jitter_s);
-    if (shares_link) return plan_for_join(times.joining_bytes_per_s);
+    separate_overhead(times.jitter_s);
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
             is_first || (is_faster && plan_.message.overlaps) ? planner().best() : planner().revise(plan_))
@@ -120,20 +109,14 @@ class AutoState final : public ScheduleState {
   }
 
   bool averages_next_gradient() const override {
-    return is_synchronous() && !wants_probe() && replay_.empty() && !has_sites_;
+    return is_synchronous() && !wants_probe() && replay_.empty();
   }
   Forecast forecast() const override { return forecast_; }
-  long period() const override { return active_plan().period; }
+  long period() const override { return plan_.period; }
   long in_flight_steps(long /*delay*/) const override { return period(); }
-  MessagePlan message_plan() const override { return active_plan().message; }
-  std::optional<RoundPlan> proposed_plan() const override {
-    if (is_synchronous() || !replay_.empty()) return std::nullopt;
-    return plan_;
-  }
-  void follow(const RoundPlan& plan) override { announced_ = plan; }
+  MessagePlan message_plan() const override { return plan_.message; }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
 
-  // Omits the announcement, so that sites continue with the latest choice after a membership change.
   void serialize(Archive& base) override {
     PrefixedArchive archive(base, "auto.");
     archive.scalar("period", plan_.period);
@@ -155,7 +138,6 @@ class AutoState final : public ScheduleState {
   }
 
  private:
-  [[nodiscard]] RoundPlan active_plan() const { return announced_.value_or(plan_); }
   [[nodiscard]] bool is_synchronous() const { return plan_.message.bits == 0; }
   [[nodiscard]] RoundPlanner planner() const { return {limits_, link_}; }
   // A measurement arrives two rounds late, when the plan may have another size.
@@ -171,37 +153,21 @@ class AutoState final : public ScheduleState {
     link_.overhead_s = std::clamp(cost * (link_.codec_s - typical_codec_s * link_.elements), 0.0, max_s);
     link_.codec_s -= link_.overhead_s / cost;
   }
-  // Limits the traffic for a joining site, up to a maximum period. The forecast ignores this temporary plan.
-  void plan_for_join(double bytes_per_s) {
-    PlanLimits limits = limits_;
-    limits.max_bytes_per_s = std::min(limits.max_bytes_per_s, bytes_per_s * (nodes_ - 1) / nodes_);
-    limits.max_period = std::min(limits.max_period, std::max(32L, 8 * planner().best().period));
-    plan_ = RoundPlanner(limits, link_).best();
-  }
   void adopt(const RoundPlan& plan) {
     plan_ = plan;
     ratio_ = planner().all_reduce_s(sizeof(float)) / link_.step_s;
     update_forecast();
   }
-  void update_forecast() {
-    forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_), std::nullopt};
-    if (!has_sites_) return;
-    constexpr double bucket_bytes = 25 << 20;
-    LinkStats ddp = link_;
-    ddp.gradient_buckets = std::ceil(sizeof(float) * link_.elements / bucket_bytes);
-    forecast_.ddp_time = RoundPlanner(limits_, ddp).slowdown({});
-  }
+  void update_forecast() { forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_)}; }
 
   PlanLimits limits_;
   const Replay replay_;
   const int nodes_;
   const long first_step_;
-  const bool has_sites_;
-  RoundPlan plan_;                      // the latest choice
-  std::optional<RoundPlan> announced_;  // between sites
+  RoundPlan plan_;
   long next_round_ = 0;
   bool wants_probe_;
-  bool may_average_gradients_;
+  bool may_average_gradients_ = true;
   double tolerated_wait_ = 0, excess_wait_ = 0;  // of synchronous training, in steps
   Forecast forecast_;
   double ratio_ = 0;  // the reason for the plan

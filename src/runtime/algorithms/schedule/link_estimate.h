@@ -45,8 +45,6 @@ class LinkEstimate {
   [[nodiscard]] double s_per_byte() const { return s_per_byte_; }
   // Adds one round's time per byte. Returns true if the estimate has fallen.
   bool observe(double s_per_byte);
-  // Restarts the wait for the next increase of the rate.
-  void postpone_increase() { rounds_ = std::min(rounds_, 0L); }
   void serialize(Archive& archive);
 
  private:

@@ -21,13 +21,6 @@ constexpr double min_bytes = 64;      // a smaller message would save little, gi
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
 constexpr double infinity = std::numeric_limits<double>::infinity();
 
-// Returns the time by which a round should arrive early. A site's steps and its link vary, and a late round
-// delays all sites.
-double slack_s(const PlanLimits& limits, const LinkStats& link) {
-  constexpr double site_slack_steps = 0.4;
-  return limits.may_block ? 0 : site_slack_steps * link.step_s;
-}
-
 // Leaves 16 values per octave, so that rounding errors of the clock do not change a plan.
 double round_down(double bits) {
   int exponent = 0;
@@ -115,9 +108,7 @@ long RoundPlanner::shortest_period(MessagePlan message) const {
   message.bits = smallest_bits();
   const double bytes = sent_bytes(message);
   const double in_flight_s = message.overlaps ? link_.latency_s + bytes * link_.s_per_byte : 0;
-  const double steps = std::max({in_flight_s / utilization, in_flight_s + slack_s(limits_, link_),
-                                 bytes / limits_.max_bytes_per_s}) /
-                       link_.step_s;
+  const double steps = std::max({in_flight_s / utilization, bytes / limits_.max_bytes_per_s}) / link_.step_s;
   return static_cast<long>(
       std::min(std::max(1.0, std::ceil(steps)), static_cast<double>(limits_.max_period)));
 }
@@ -125,10 +116,7 @@ long RoundPlanner::shortest_period(MessagePlan message) const {
 double RoundPlanner::fitting_bits(const RoundPlan& plan) const {
   const double period_s = static_cast<double>(plan.period) * link_.step_s;
   const double carried =
-      plan.message.overlaps
-          ? (std::min(utilization * period_s, period_s - slack_s(limits_, link_)) - link_.latency_s) /
-                link_.s_per_byte
-          : infinity;
+      plan.message.overlaps ? (utilization * period_s - link_.latency_s) / link_.s_per_byte : infinity;
   const double bytes = std::min(carried, period_s * limits_.max_bytes_per_s);
   return 8 * (bytes / (limits_.nodes - 1) - limits_.fixed_bytes) / elements_per_peer(plan.message);
 }
@@ -153,8 +141,7 @@ RoundPlan RoundPlanner::best() const {
   double least = infinity;
   for (const MessagePlan mode :
        {MessagePlan{0, true, false}, {0, false, false}, {0, true, true}, {0, false, true}}) {
-    const bool is_possible = mode.overlaps ? link_.overlaps : limits_.may_block || !link_.overlaps;
-    if (!is_possible) continue;
+    if (mode.overlaps && !link_.overlaps) continue;
     for (long period = shortest_period(mode); period <= limits_.max_period; period += 1 + period / 16) {
       const RoundPlan plan = with_best_bits({period, mode});
       if (step_model(plan).ratio(max_bits) > least) break;  // so are all longer periods

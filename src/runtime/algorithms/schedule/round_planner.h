@@ -29,7 +29,6 @@ struct PlanLimits {
   double max_bytes_per_s;  // sent by each node
   long max_period;
   int nodes = 1;
-  bool may_block = true;     // sites do not, because each would wait for the slowest in every step
   double fixed_bytes = 140;  // of every message, for its scalars
 };
 

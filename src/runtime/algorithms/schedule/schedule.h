@@ -25,8 +25,7 @@ struct Horizon {
   long steps = 0;            // length of the run
   long steps_per_epoch = 0;  // 0 if the task has no epochs
   int nodes = 1;
-  long first_step = 0;     // the run's step at which the schedule starts
-  bool has_sites = false;  // see Method::connects_sites
+  long first_step = 0;  // the run's step at which the schedule starts
 };
 
 // The properties of the link and of the work that determine which rounds are affordable.
@@ -50,8 +49,7 @@ struct RoundTimes {
   double confirmed_s = 0;          // until its own were confirmed; a lower bound
   double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
-  double jitter_s = 0;             // the operating system may add this much to a time
-  double joining_bytes_per_s = 0;  // at which a joining site can receive all nodes' messages; 0 without one
+  double jitter_s = 0;  // the operating system may add this much to a time
 };
 
 // How compressed messages are averaged. See SparseAllReduce.
@@ -104,8 +102,6 @@ struct Reason {
 // What a schedule's plan needs to reach a loss, relative to synchronous training on an infinitely fast link.
 struct Forecast {
   double steps = 1, time = 1;
-  // The time of DDP on the same link, if the nodes are sites, which cannot switch to it.
-  std::optional<double> ddp_time;
 };
 
 // Every node runs its own copy, and all copies make the same decisions.
@@ -124,10 +120,6 @@ class ScheduleState {
   // `adapts_to_link`.
   virtual void on_wait_fraction(double /*wait_fraction*/) {}
   [[nodiscard]] virtual MessagePlan message_plan() const { return {}; }
-  // Returns the plan for the coordinator of sites to announce, once the schedule has measured the link.
-  [[nodiscard]] virtual std::optional<RoundPlan> proposed_plan() const { return std::nullopt; }
-  // Uses an announced plan from the next step on, until the next announcement.
-  virtual void follow(const RoundPlan& /*plan*/) {}
   [[nodiscard]] virtual Forecast forecast() const { return {}; }
   // Returns true only if the next call of `at` will return SyncAction::gradients.
   [[nodiscard]] virtual bool averages_next_gradient() const { return false; }

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <asio/ip/address.hpp>
 #include <asio/ip/v6_only.hpp>
+#include <cstring>
 #include <utility>
 
 #include "backends/tcp/eviction.h"
@@ -74,7 +75,7 @@ class HandshakeSession {
   bool is_done_ = false;
 };
 
-// The server's side of a handshake, on an accepted connection or a callback.
+// The server's side of a handshake.
 class Listener::Pending final : public HandshakeSession {
  public:
   Pending(Listener& listener, std::string address)
@@ -91,17 +92,6 @@ class Listener::Pending final : public HandshakeSession {
           stream_ = std::move(stream);
           read(0, preamble_bytes, [this] { on_preamble(); });
         });
-  }
-
-  void serve(std::unique_ptr<Stream> callback, double idle_s, std::function<void()> on_used) {
-    recorded_ = true;  // an unused callback is not a rejection
-    deadline_ = listener_.loop_.after(idle_s, [this] { finish(); });
-    stream_ = std::move(callback);
-    read(0, preamble_bytes, [this, on_used = std::move(on_used)] {
-      deadline_ = listener_.loop_.after(listener_.options_.deadline_s, [this] { finish(); });
-      on_used();
-      on_preamble();
-    });
   }
 
   // Records at most one reason per connection.
@@ -170,7 +160,6 @@ class Listener::Pending final : public HandshakeSession {
     listener_.loop_.post([&listener = listener_, alive] {
       if (alive.expired()) return;
       listener.pending_.remove_if(std::mem_fn(&Pending::is_done));
-      listener.callbacks_.remove_if(std::mem_fn(&Pending::is_done));
     });
   }
 
@@ -197,28 +186,41 @@ bool Listener::listen(const tcp::endpoint& at) {
   if (is_wildcard) acceptor_.set_option(asio::ip::v6_only(false));
   acceptor_.bind(at, error);
   if (!error) acceptor_.listen(tcp::acceptor::max_listen_connections, error);
-  if (!error) return true;
+  if (!error) {
+    port_ = acceptor_.local_endpoint().port();
+    return true;
+  }
   acceptor_.close();
   if (error == asio::error::address_in_use) return false;
   fail("cannot listen on {}, port {}: {}", at.address().to_string(), at.port(), error.message());
 }
 
+bool Listener::listen_on_local_socket(int port) {
+  constexpr int first_automatic_port = 1024;
+  for (port_ = port > 0 ? port : first_automatic_port;; ++port_) {
+    if (const int socket = listen_locally(socket_name(options_.local->gateway, port_)); socket >= 0) {
+      close_in_children(socket);
+      acceptor_.assign(tcp::v4(), socket);
+      return true;
+    }
+    if (errno != EADDRINUSE) fail("cannot create a local socket: {}", std::strerror(errno));
+    if (port > 0) return false;
+  }
+}
+
 void Listener::open(const std::string& address, int first, int count) {
-  const auto where = asio::ip::make_address(address);
-  for (int k = 0; k < count; ++k) {
-    if (listen({where, static_cast<unsigned short>(first + k)})) return accept();
+  for (int port = first; port < first + count; ++port) {
+    const bool is_open = options_.local != nullptr
+                             ? listen_on_local_socket(port)
+                             : listen({asio::ip::make_address(address), static_cast<unsigned short>(port)});
+    if (is_open) return accept();
   }
   const std::string which = count == 1 ? fmt::format("port {} is", first)
                                        : fmt::format("ports {} to {} are", first, first + count - 1);
   fail(
       "cannot listen on {}: {} in use by another process (see `ss -ltnp`); stop that process, or choose "
-      "another port with `port` or MASTER_PORT (for a site, TACIT_PORT)",
+      "another port with `port` or MASTER_PORT",
       address == all_interfaces ? "this host" : address, which);
-}
-
-void Listener::serve(AuthenticatedPeer callback, double idle_s, std::function<void()> on_used) {
-  callbacks_.push_back(std::make_unique<Pending>(*this, callback.address));
-  callbacks_.back()->serve(std::move(callback.stream), idle_s, std::move(on_used));
 }
 
 void Listener::accept() {
@@ -238,8 +240,10 @@ void Listener::accept() {
 void Listener::on_accept(tcp::socket socket) {
   close_in_children(socket.native_handle());
   std::error_code error;
-  const asio::ip::address from = unmapped(socket.remote_endpoint(error).address());
-  if (error) return;
+  const bool is_local = options_.local != nullptr;
+  const asio::ip::address from =
+      is_local ? asio::ip::address_v4::loopback() : unmapped(socket.remote_endpoint(error).address());
+  if (error || (is_local && !is_own_peer(socket.native_handle()))) return;
   if (pending_.size() >= options_.max_pending) evict_pending();
   pending_.push_back(std::make_unique<Pending>(*this, from.to_string()));
   pending_.back()->source = source_of(from);
@@ -264,7 +268,7 @@ class Dialer::Attempt final : public HandshakeSession {
   Attempt(Dialer& dialer, const Target& target, const Hello& local, std::function<void(DialResult)> done)
       : dialer_(dialer),
         target_(target),
-        local_(local),
+        client_(dialer.secret_, local),
         socket_(std::make_shared<tcp::socket>(dialer.loop_.context())),
         done_(std::move(done)) {}
   ~Attempt() override {
@@ -272,105 +276,24 @@ class Dialer::Attempt final : public HandshakeSession {
     socket_->close(ignored);
   }
 
-  void start() {
-    set_deadline(target_.deadline_s);
-    if (target_.forwarder)
-      forward_timer_ = dialer_.loop_.after(target_.forward_delay_s, [this] { request_forwarding(); });
-    try_next_route();
-  }
-
-  // Returns true if this attempt continues on the callback. One that has not answered yet may be dead.
-  bool offer(AuthenticatedPeer& callback) {
-    if (!target_.may_use_callback || is_committed() || static_cast<int>(callback.hello.rank) != target_.rank)
-      return false;
-    std::error_code ignored;
-    socket_->close(ignored);
-    opening_ = retry_timer_ = nullptr;
-    is_on_callback_ = true;
-    forwarder_ = -1;
-    address_ = callback.address;
-    send_hello(std::move(callback.stream));
-    return true;
-  }
+  void start() { dialer_.local_ != nullptr ? connect_through(*dialer_.local_) : connect(); }
 
  private:
-  [[nodiscard]] bool is_committed() const {
-    return is_done_ || client_->version() != 0 || (stream_ && !is_on_callback_);
-  }
-
-  // Asks one site after another. All routes stay open until one of them has reached the server.
-  void request_forwarding() {
-    constexpr double interval_s = 1;
-    forward_timer_ = dialer_.loop_.after(interval_s, [this] { request_forwarding(); });
-    const std::optional<Target> via = is_committed() || forwarder_ >= 0 ? std::nullopt : target_.forwarder();
-    if (!via || !requests_->try_emplace(via->rank).second) return;
-    Hello request = local_;
-    request.purpose = ConnectionKind::forward;
-    request.index = static_cast<std::uint16_t>(target_.rank);
-    dialer_.dial(
-        *via, request, [this, rank = via->rank, alive = std::weak_ptr(requests_)](DialResult result) {
-          if (alive.expired()) return;
-          if (!result.stream) return void(requests_->erase(rank));
-          Stream& stream = *(requests_->at(rank) = std::move(result.stream));
-          read_all(stream, confirmation_, [this, rank](const std::error_code& error) {
-            AuthenticatedPeer peer{std::move(requests_->extract(rank).mapped()), {}, target_.address};
-            peer.hello.rank = static_cast<std::uint32_t>(target_.rank);
-            if (!error && forwarder_ < 0 && offer(peer)) forwarder_ = rank;
-          });
-        });
-  }
-
   void set_deadline(double seconds) {
     deadline_ = dialer_.loop_.after(seconds, [this, seconds] {
-      if (!is_on_callback_) dialer_.reachable_.erase(target_.rank);
-      abort(!direct_error_.empty()
-                ? direct_error_
-                : fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", seconds));
-    });
-  }
-
-  void try_next_route() {
-    constexpr double callback_wait_s = 2.5;  // sites renew a callback that may be needed every second
-    constexpr double forwarding_s = 2;       // the delay and two more handshakes take longer than that
-    const bool prefers_direct = !has_dialed_ && dialer_.reachable_.contains(target_.rank);
-    const auto callback = dialer_.callbacks_.find(target_.rank);
-    if (!prefers_direct && callback != dialer_.callbacks_.end() && offer(callback->second))
-      return void(dialer_.callbacks_.erase(callback));
-    if (!std::exchange(has_dialed_, true)) return connect();
-    retry_timer_ = dialer_.loop_.after(callback_wait_s + (target_.forwarder ? forwarding_s : 0), [this] {
-      abort(direct_error_.empty() ? "the peer closed the connection without responding" : direct_error_);
-    });
-  }
-
-  // Handles a failure that precedes the peer's first response.
-  void on_route_failed(const std::string& reason) {
-    if (!std::exchange(is_on_callback_, false)) {
-      dialer_.reachable_.erase(target_.rank);
-      direct_error_ = reason;
-    }
-    if (!target_.may_use_callback) return abort(reason);
-    forwarder_ = -1;
-    client_.emplace(dialer_.secret_, local_);
-    retry_timer_ = dialer_.loop_.after(0, [this] {
-      stream_ = nullptr;
-      try_next_route();
+      abort(fmt::format("no {} within {:.0f} s", stream_ ? "response" : "connection", seconds));
     });
   }
 
   void connect() {
+    set_deadline(target_.deadline_s);
     std::error_code ignored;  // async_connect() reports the error
     const tcp::endpoint endpoint(asio::ip::make_address(target_.address, ignored),
                                  static_cast<unsigned short>(target_.address.empty() ? 0 : target_.port));
-    address_ = target_.address;
     socket_->open(endpoint.protocol(), ignored);
     close_in_children(socket_->native_handle());
     socket_->async_connect(endpoint, [this, socket = socket_](const std::error_code& error) {
-      if (!socket->is_open()) return;
-      const bool probes_known_port = local_.purpose == ConnectionKind::probe && target_.may_use_callback &&
-                                     dialer_.reachable_.contains(target_.rank);
-      if (error == asio::error::connection_refused && probes_known_port)
-        return end({nullptr, {}, target_.address, error.message(), /*permanent=*/false, /*has_exited=*/true});
-      error ? on_route_failed(error.message()) : connected();
+      if (socket->is_open()) error ? abort(error.message()) : connected();
     });
   }
 
@@ -382,61 +305,73 @@ class Dialer::Attempt final : public HandshakeSession {
     });
   }
 
+  // A route through two or three gateways takes many round trips, which the target's deadline does not cover.
+  void connect_through(const LocalNetwork& network) {
+    constexpr double route_s = 30;
+    const int machine = machine_index(target_.address);
+    const bool is_direct = machine == network.roster.own && network.roster.options.mbit == 0;
+    const int socket =
+        connect_locally(is_direct ? socket_name(network.gateway, target_.port) : network.gateway);
+    if (socket < 0) {
+      deadline_ = dialer_.loop_.after(0, [this, error = errno] { abort(std::strerror(error)); });
+      return;
+    }
+    set_deadline(target_.deadline_s + (is_direct ? 0 : route_s));
+    stream_ = adopt_socket(dialer_.loop_, socket);
+    if (is_direct) return send_hello(std::move(stream_));
+    request_ = {machine, target_.port, network.rank, std::max(0, target_.rank)};
+    write(std::as_bytes(std::span(&request_, 1)), [this] { send_hello(std::move(stream_)); });
+  }
+
   void send_hello(std::unique_ptr<Stream> stream) {
     stream_ = std::move(stream);
-    write(client_->hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
+    write(client_.hello(), [this] { read(0, preamble_bytes, [this] { on_preamble(); }); });
   }
 
   void on_preamble() {
-    const Rejection reason = client_->on_preamble(received(preamble_bytes));
+    const Rejection reason = client_.on_preamble(received(preamble_bytes));
     if (reason != Rejection::none) return reject(reason);
     read(preamble_bytes, response_bytes, [this] { on_response(); });
   }
 
   void on_response() {
-    const Rejection reason = client_->on_response(received(response_bytes));
-    // Behind a tunnel or NAT, the address from which a site has connected may lead to another one.
-    const bool is_site = target_.may_use_callback || local_.purpose == ConnectionKind::callback;
-    if (reason == Rejection::none && is_site && static_cast<int>(client_->peer().rank) != target_.rank)
-      return on_route_failed("another site listens there");
+    const Rejection reason = client_.on_response(received(response_bytes));
     if (reason == Rejection::none) {
-      return write(client_->proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
+      return write(client_.proof(), [this] { read(0, verdict_bytes, [this] { on_verdict(); }); });
     }
     if (reason != Rejection::secret) return reject(reason);
-    write_all(*stream_, client_->proof(), [this, reason](const std::error_code&) { reject(reason); });
+    write_all(*stream_, client_.proof(), [this, reason](const std::error_code&) { reject(reason); });
   }
 
   void on_verdict() {
-    const Rejection reason = client_->on_verdict(received(verdict_bytes));
+    const Rejection reason = client_.on_verdict(received(verdict_bytes));
     if (reason != Rejection::none) return reject(reason);
-    const Hello& other = client_->peer();
+    const Hello& other = client_.peer();
     if (target_.rank >= 0 && static_cast<int>(other.rank) != target_.rank) {
       return abort(fmt::format("the peer is rank {} (host {}, pid {})", other.rank, other.host, other.pid));
     }
-    if (!is_on_callback_) dialer_.reachable_.insert(target_.rank);
-    if (target_.may_use_callback) dialer_.forwarders_.erase(target_.rank);
-    if (forwarder_ >= 0) dialer_.forwarders_[target_.rank] = forwarder_;
-    end({std::move(stream_), other, address_, "", false});
+    end({std::move(stream_), other, target_.address, "", false});
   }
 
   void on_io_error(const std::error_code& error) override {
-    if (client_->version() != 0) return abort("the peer closed the connection: " + error.message());
-    on_route_failed("the peer closed the connection without responding (" + error.message() +
-                    "); check that it is a tacit process and that `tls` is the same on all ranks");
+    if (client_.version() != 0) return abort("the peer closed the connection: " + error.message());
+    if (dialer_.local_ != nullptr) return abort("nothing listens there, or its machine is unreachable");
+    abort("the peer closed the connection without responding (" + error.message() +
+          "); check that it is a tacit process and that `tls` is the same on all ranks");
   }
 
   // Another job may hold the port temporarily, but a version or secret mismatch is permanent.
   void reject(Rejection reason) {
-    abort(describe_rejection(reason, *client_), reason == Rejection::version || reason == Rejection::secret);
+    abort(describe_rejection(reason, client_), reason == Rejection::version || reason == Rejection::secret);
   }
 
   void abort(const std::string& reason, bool permanent = false) {
-    end({nullptr, client_->peer(), target_.address,
+    end({nullptr, client_.peer(), target_.address,
          fmt::format("{}, port {}: {}", target_.address, target_.port, reason), permanent});
   }
 
   void end(DialResult result) {
-    deadline_ = retry_timer_ = forward_timer_ = nullptr;
+    deadline_ = nullptr;
     if (std::exchange(is_done_, true)) return;
     const auto callback = std::move(done_);
     dialer_.loop_.post([&dialer = dialer_] {
@@ -447,33 +382,20 @@ class Dialer::Attempt final : public HandshakeSession {
 
   Dialer& dialer_;
   const Target target_;
-  const Hello local_;
-  std::optional<ClientHandshake> client_{std::in_place, dialer_.secret_, local_};  // one per route
+  ClientHandshake client_;
   std::shared_ptr<tcp::socket> socket_;
   std::function<void(DialResult)> done_;
-  Timer retry_timer_, forward_timer_;
-  using Requests = std::map<int, std::unique_ptr<Stream>>;  // by the forwarder's rank, until it confirms
-  const std::shared_ptr<Requests> requests_ = std::make_shared<Requests>();
-  std::array<std::byte, 1> confirmation_{};
-  int forwarder_ = -1;  // the rank through which the current callback leads
-  bool has_dialed_ = false, is_on_callback_ = false;
-  std::string address_;       // of the peer, on the current route
-  std::string direct_error_;  // of dialing the target
+  LocalRequest request_;
 };
 
-Dialer::Dialer(EventLoop& loop, const Secret& secret, Tls* tls) : loop_(loop), secret_(secret), tls_(tls) {}
+Dialer::Dialer(EventLoop& loop, const Secret& secret, Tls* tls, const LocalNetwork* local)
+    : loop_(loop), secret_(secret), tls_(tls), local_(local) {}
 
 Dialer::~Dialer() = default;
 
 void Dialer::dial(const Target& target, const Hello& local, std::function<void(DialResult)> done) {
   attempts_.push_back(std::make_unique<Attempt>(*this, target, local, std::move(done)));
   attempts_.back()->start();
-}
-
-void Dialer::add_callback(AuthenticatedPeer peer) {
-  const auto rank = static_cast<int>(peer.hello.rank);
-  if (std::ranges::none_of(attempts_, [&](const auto& attempt) { return attempt->offer(peer); }))
-    callbacks_[rank] = std::move(peer);
 }
 
 }  // namespace tacit::tcp

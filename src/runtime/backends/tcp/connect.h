@@ -4,10 +4,10 @@
 #include <list>
 #include <map>
 #include <optional>
-#include <set>
 
 #include "backends/tcp/event_loop.h"
 #include "backends/tcp/handshake.h"
+#include "backends/tcp/local_sockets.h"
 #include "backends/tcp/stream.h"
 
 namespace tacit::tcp {
@@ -33,8 +33,9 @@ class AcceptPolicy {
 struct ListenerOptions {
   const Secret& secret;
   Tls* tls = nullptr;
-  std::size_t max_pending = 64;  // maximum number of unauthenticated connections
-  double deadline_s = 5;         // time allowed for the handshake
+  std::size_t max_pending = 64;         // maximum number of unauthenticated connections
+  double deadline_s = 5;                // time allowed for the handshake
+  const LocalNetwork* local = nullptr;  // if set, the ports are its local sockets
 };
 
 // Accepts connections from the other processes of a job. Other connections are closed and only counted for
@@ -49,10 +50,7 @@ class Listener {
   // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws Error if
   // none is free.
   void open(const std::string& address, int first, int count = 1);
-  // Waits up to `idle_s` for a handshake on a callback that this process has opened. Calls `on_used` once the
-  // handshake begins.
-  void serve(AuthenticatedPeer callback, double idle_s, std::function<void()> on_used);
-  [[nodiscard]] int port() const { return acceptor_.local_endpoint().port(); }
+  [[nodiscard]] int port() const { return port_; }
   [[nodiscard]] std::size_t pending_count() const { return pending_.size(); }
   // Returns a summary of the rejected connections, or "" if there were none.
   [[nodiscard]] std::string rejection_summary() const;
@@ -65,6 +63,7 @@ class Listener {
   };
 
   bool listen(const asio::ip::tcp::endpoint& at);
+  bool listen_on_local_socket(int port);
   void accept();
   void on_accept(asio::ip::tcp::socket socket);
   void evict_pending();
@@ -73,23 +72,19 @@ class Listener {
   const ListenerOptions options_;
   AcceptPolicy& policy_;
   asio::ip::tcp::acceptor acceptor_;
+  int port_ = 0;
   Timer retry_timer_;
-  std::list<std::unique_ptr<Pending>> pending_;    // unauthenticated, oldest first
-  std::list<std::unique_ptr<Pending>> callbacks_;  // authenticated, and therefore never evicted
+  std::list<std::unique_ptr<Pending>> pending_;  // unauthenticated, oldest first
   std::map<std::string, RejectionStats> rejections_;
   std::shared_ptr<const bool> alive_ = std::make_shared<bool>(true);  // lets callbacks detect destruction
 };
 
 struct Target {
-  std::string address;  // numeric address
+  std::string address;  // numeric, or that of a machine in a LocalNetwork
   int port = 0;
   int rank = 0;  // expected rank of the server, or -1 for any
   double deadline_s = 5;
-  bool may_use_callback = false;  // see Dialer::add_callback
-  double handshake_s = 0;  // if positive, the deadline is reset to this once a TCP connection is established
-  // Optional. If the server has not answered after the delay, this returns a site that may forward to it.
-  std::function<std::optional<Target>()> forwarder = {};
-  double forward_delay_s = 0;
+  double handshake_s = 0;  // if positive, the deadline is reset to this once the server is reached
 };
 
 // The result of a connection attempt: a stream or an error.
@@ -100,21 +95,15 @@ struct DialResult {
   std::string error;  // for example "10.0.0.1, port 29500: connection refused"
   // Retrying is pointless: the server appears to belong to this job but is incompatible.
   bool permanent = false;
-  bool has_exited = false;  // a probe was refused at an address at which the server has listened
 };
 
 // Connects to the other processes of the job. Must outlive the event loop's pending handlers.
 class Dialer {
  public:
-  Dialer(EventLoop& loop, const Secret& secret, Tls* tls);
+  Dialer(EventLoop& loop, const Secret& secret, Tls* tls, const LocalNetwork* local = nullptr);
   ~Dialer();
 
   void dial(const Target& target, const Hello& local, std::function<void(DialResult)> done);
-  // Keeps a connection that a peer has opened, in place of its previous one. If that peer cannot be dialed,
-  // the handshake runs over this connection instead, with the roles reversed.
-  void add_callback(AuthenticatedPeer peer);
-  // Maps each rank whose last connection was forwarded to the rank that forwarded it.
-  [[nodiscard]] const std::map<int, int>& forwarders() const { return forwarders_; }
 
  private:
   class Attempt;
@@ -122,10 +111,8 @@ class Dialer {
   EventLoop& loop_;
   const Secret& secret_;
   Tls* tls_;
+  const LocalNetwork* local_;
   std::list<std::unique_ptr<Attempt>> attempts_;
-  std::map<int, AuthenticatedPeer> callbacks_;  // by rank
-  std::set<int> reachable_;                     // the ranks whose last direct connection has succeeded
-  std::map<int, int> forwarders_;
 };
 
 }  // namespace tacit::tcp

@@ -4,7 +4,6 @@
 #include <future>
 #include <utility>
 
-#include "backends/tcp/traffic.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -13,6 +12,11 @@ namespace {
 
 constexpr double goodbye_s = 1;
 constexpr std::size_t max_report_bytes = 16 << 10, max_rejected = 16;
+
+// Returns the interval of heartbeats and of checks for timeouts. A long timeout needs few of them.
+double tick_interval_s(double timeout_s) {
+  return std::clamp(timeout_s / 8, 0.01, std::max(0.25, timeout_s / 40));
+}
 
 }  // namespace
 
@@ -75,11 +79,7 @@ void ControlChannel::close(const std::string& reason) {
 }
 
 ControlEndpoint::ControlEndpoint(Scheduler& loop, Membership& members, const FailurePolicy& policy)
-    : loop_(loop),
-      members_(members),
-      policy_(policy),
-      tick_s_(tick_interval_s(policy.heartbeat_timeout_s)),
-      heartbeat_ticks_(members.is_open() ? site_heartbeat_ticks(policy.heartbeat_timeout_s) : 1) {
+    : loop_(loop), members_(members), policy_(policy), tick_s_(tick_interval_s(policy.heartbeat_timeout_s)) {
   schedule_tick();
 }
 
@@ -188,13 +188,11 @@ std::string ControlEndpoint::timeout_message() const {
 }
 
 std::string ControlEndpoint::disconnect_message(int rank, const std::string& reason) const {
-  std::string message = members_.describe_rank(rank) + " has died or is unreachable";
-  // Between sites, the reason is usually a TLS error such as "stream truncated", which suggests corruption.
-  if (!members_.is_open()) message += ": " + reason;
-  return message;
+  return fmt::format("{} has died or is unreachable: {}", members_.describe_rank(rank), reason);
 }
 
 std::string ControlEndpoint::last_status_suffix(const std::vector<int>& ranks) const {
+  if (!policy_.describes_status) return "";
   std::string text = ". Last known status:";
   for (const int rank : ranks) text += "\n" + members_.last_status(rank);
   if (policy_.min_ranks > 0) return text;
@@ -221,14 +219,6 @@ class Client final : public ControlEndpoint {
     channel_.reset();
   }
 
-  void publish(const SiteReport& report) override {
-    members_.record_site_report(report);
-    if (channel_) channel_->send(MessageType::site_report, pack(report));
-  }
-  void introduce(const RankInfo& info) override {
-    if (channel_) channel_->send(MessageType::introduction, pack(info));
-  }
-
  private:
   void contribute(const RoundMessage& part, const Combiner& /*combine*/) override {
     if (disconnected_ && survives_coordinator()) return;  // the next coordinator resolves the round
@@ -252,9 +242,7 @@ class Client final : public ControlEndpoint {
 
   void tick() override {
     if (disconnected_ || !channel_->is_open() || goodbye_sent_) return;
-    if (is_heartbeat_due() && channel_->unsent_bytes() == 0)
-      channel_->send(MessageType::heartbeat, make_heartbeat());
-    if (members_.take_data_heartbeat(coordinator_.rank)) silent_ticks_ = 0;
+    if (channel_->unsent_bytes() == 0) channel_->send(MessageType::heartbeat, make_heartbeat());
     if (++silent_ticks_ <= timeout_ticks()) return;
     report({coordinator_.rank, timeout_message(), true});
     disconnected_ = true;  // do not wait for its goodbye
@@ -286,12 +274,6 @@ class Client final : public ControlEndpoint {
         return;
       case MessageType::result: return end_round(unpack<RoundMessage>(text));
       case MessageType::members: return on_generation(unpack<Generation>(text));
-      case MessageType::site_report: {
-        const auto report = unpack<SiteReport>(text);
-        check_rank(report.rank);
-        if (report.rank == coordinator_.rank) members_.set_has_quorum(report.has_quorum);
-        return members_.record_site_report(report);
-      }
       case MessageType::failed: {
         const auto failure = unpack<FailureReport>(text);
         members_.fail(failure.message, failure.kind);
@@ -307,19 +289,14 @@ class Client final : public ControlEndpoint {
         queue_goodbye();
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
-      case MessageType::roster: return record_members(unpack<std::vector<RankInfo>>(text));
-      case MessageType::introduction:
-      case MessageType::fragment:
+      case MessageType::launcher:
       case MessageType::contribution: break;
     }
     tacit::fail("the coordinator sent a message type reserved for other ranks");
   }
 
-  // This rank may know of a generation that the coordinator has missed, so it checks the majority itself.
   void on_generation(const Generation& next) {
     for (const int rank : next.members) check_rank(rank);
-    if (members_.is_open() && !members_.is_majority(next.members))
-      return members_.fail(evicted_prefix + ": the remaining sites are not a majority");
     record_members(next.all);
     record_members(next.joined);
     in_round_ = false;
@@ -352,9 +329,7 @@ class Client final : public ControlEndpoint {
   void on_disconnect(const std::string& reason) {
     finish_if_drained();
     if (disconnected_ || goodbye_sent_) return;
-    const std::string message = disconnect_message(coordinator_.rank, reason);
-    if (!coordinator_.on_closed || !survives_coordinator()) return on_coordinator_lost(message);
-    loop_.post([on_closed = coordinator_.on_closed, message] { on_closed(message); });
+    on_coordinator_lost(disconnect_message(coordinator_.rank, reason));
   }
 
   bool admitted_ = false, in_round_ = false, goodbye_sent_ = false, disconnected_ = false;

@@ -1,7 +1,6 @@
 // The control plane: a connection from every rank to the coordinator, used for rendezvous, failure detection
-// and shutdown. It carries only small messages and heartbeats, sent more than once per second regardless of
-// what the node is doing, so a busy data connection does not make a process look dead. Rank 0 is the initial
-// coordinator. In an elastic job, the oldest remaining member succeeds it.
+// and shutdown. It carries only small messages and heartbeats, which are sent regardless of what the node is
+// doing. docs/concepts/membership.md explains the protocol.
 #pragma once
 
 #include <functional>
@@ -20,11 +19,7 @@ struct FailurePolicy {
   double timeout_s = 300;           // maximum wait in a round for ranks that make no progress
   int min_ranks = 0;                // quorum needed to continue after a failure; 0 disables fault tolerance
 
-  // Returns the time in which a site must replace a closed control connection. Its process has usually died,
-  // and all other sites wait meanwhile.
-  [[nodiscard]] double reconnect_timeout_s() const {
-    return heartbeat_timeout_s < 3 ? heartbeat_timeout_s : 3;
-  }
+  bool describes_status = true;  // errors include what the lost ranks' engines were doing
 };
 
 // Computes a round's result on the coordinator from the contributions in rank order. Throwing Error fails the
@@ -94,10 +89,6 @@ class ControlEndpoint {
   void send_goodbye(std::function<void()> on_done);
   // Enables or disables membership changes. Call on the event loop thread.
   void set_elastic(bool enabled) { elastic_ = enabled; }
-  // Send a site's report to all other sites, and the address of a new site to the coordinator. Call on the
-  // event loop thread.
-  virtual void publish(const SiteReport& report) = 0;
-  virtual void introduce(const RankInfo& info) = 0;
   // Deactivates this endpoint after its replacement has connected to `coordinator`. It then ignores incoming
   // messages, redirects its own clients, and closes their connections after the heartbeat timeout. Call on
   // the event loop thread, outside this object's callbacks.
@@ -116,10 +107,6 @@ class ControlEndpoint {
   [[nodiscard]] virtual bool is_drained() const = 0;
   // Called several times per second.
   virtual void tick() = 0;
-  // Returns true in every `count`-th of the ticks in which a heartbeat is sent.
-  [[nodiscard]] bool is_heartbeat_due(long count = 1) const {
-    return ticks_ % (count * heartbeat_ticks_) == 0;
-  }
   [[nodiscard]] bool is_elastic() const { return elastic_ && policy_.min_ranks > 0; }
 
   void check_rank(int rank) const;
@@ -139,7 +126,7 @@ class ControlEndpoint {
   Membership& members_;
   const FailurePolicy policy_;
   const double tick_s_;
-  const int heartbeat_ticks_;  // between two heartbeats
+  long ticks_ = 0;  // completed
   std::vector<std::unique_ptr<ControlChannel>> rejected_;
 
  private:
@@ -148,7 +135,6 @@ class ControlEndpoint {
 
   Timer tick_timer_;
   bool elastic_ = false;
-  long ticks_ = 0;  // completed
   long heartbeats_ = 0;
   std::uint64_t round_ = 0;  // accessed only by the node's thread
   std::uint64_t result_round_ = 0;
@@ -163,9 +149,8 @@ struct CoordinatorConnection {
   std::function<void(const std::string& reason, int next)> on_lost;
   std::function<void()> on_alive = [] {};  // called for each message from the coordinator
   bool joining = false;                    // this process is joining a running job
-  // If set, it replaces `on_lost` when only the connection has closed.
-  std::function<void(const std::string& reason)> on_closed = {};
 };
+
 // Returns the endpoint of a rank other than the coordinator.
 std::unique_ptr<ControlEndpoint> make_client(Scheduler& loop, Membership& members,
                                              const FailurePolicy& policy, CoordinatorConnection coordinator);

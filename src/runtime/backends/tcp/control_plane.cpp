@@ -10,16 +10,6 @@ void ControlPlane::set_elastic(bool enabled) {
   controls_.back()->set_elastic(enabled);
 }
 
-void ControlPlane::defer_joins(bool defers) {
-  if (members_.has_pending_change()) return;
-  members_.set_admission(defers ? Membership::Admission::deferred : Membership::Admission::immediate);
-  if (!defers && coordinator_ != nullptr) coordinator_->admit_deferred();
-}
-
-void ControlPlane::restart_generation(const std::string& reason) {
-  if (coordinator_ != nullptr && !members_.has_pending_change()) coordinator_->restart_generation(reason);
-}
-
 void ControlPlane::use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank) {
   coordinator_ = nullptr;
   coordinator_rank_ = coordinator_rank;
@@ -34,13 +24,6 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
       loop_, members_, policy_, [this](std::vector<int> absent) { probe_ranks(std::move(absent)); });
   if (failover_reason) coordinator->take_over(*failover_reason, failover_start_s_);
   Coordinator* const active = coordinator.get();
-  // All sites pause while one may reconnect, so find out whether its process still exists.
-  active->on_site_disconnect([this, active](int rank) {
-    dial_(rank, ConnectionKind::probe, [active, rank](const DialResult& result) {
-      constexpr double grace_s = 0.5;  // the port may have been that of a tunnel
-      if (result.has_exited) active->await_reconnect(rank, grace_s);
-    });
-  });
   use(std::move(coordinator), members_.rank());
   coordinator_ = active;
   for (AuthenticatedPeer& peer : std::exchange(pending_peers_, {})) coordinator_->accept(std::move(peer));
@@ -49,15 +32,12 @@ Coordinator& ControlPlane::lead(const std::optional<std::string>& failover_reaso
 
 bool ControlPlane::expects(const Hello& client) const {
   if (control() == nullptr) return client.purpose == ConnectionKind::probe;
-  if (members_.is_open()) return elastic_;
   if (coordinator_ != nullptr) return !coordinator_->is_for_next_job(client);
   return elastic_ && policy_.min_ranks > 0;
 }
 
 void ControlPlane::accept(AuthenticatedPeer peer) {
   if (coordinator_ != nullptr) return coordinator_->accept(std::move(peer));
-  // A site that has left will not take over, so the client tries the next one.
-  if (members_.is_open() && members_.failure()) return control()->reject(std::move(peer), "");
   pending_peers_.push_back(std::move(peer));
 }
 
@@ -86,45 +66,13 @@ void ControlPlane::follow(DialResult connection, bool joining) {
   };
   const auto on_alive = [this, coordinator] { reject_pending_peers(coordinator); };
   CoordinatorConnection link{coordinator, std::move(connection.stream), on_lost, on_alive, joining};
-  if (members_.is_open()) {
-    link.on_closed = [this, on_lost, joining, hello = connection.hello](const std::string& reason) {
-      if (joining && members_.generation().number == 1) return on_lost(reason, -1);
-      reconnect(hello, loop_.now() + policy_.reconnect_timeout_s(),
-                [on_lost, reason] { on_lost(reason, -1); });
-    };
-  }
   use(make_client(loop_, members_, policy_, std::move(link)), coordinator);
-}
-
-// A connection between sites may be reset while both are alive. The coordinator waits equally long.
-void ControlPlane::reconnect(const Hello& coordinator, double until_s, const std::function<void()>& give_up) {
-  constexpr double pause_s = 0.25;
-  if (members_.failure()) return;
-  dial_(static_cast<int>(coordinator.rank), ConnectionKind::control, [=, this](DialResult result) {
-    const bool was_restarted =
-        result.hello.incarnation != 0 && result.hello.incarnation != coordinator.incarnation;
-    if (result.stream && !was_restarted) return follow(std::move(result), false);
-    if (was_restarted || loop_.now() >= until_s) return give_up();
-    reconnect_timer_ = loop_.after(pause_s, [=, this] { reconnect(coordinator, until_s, give_up); });
-  });
-}
-
-void ControlPlane::dissolve(const std::string& reason) {
-  coordinator_ != nullptr ? coordinator_->fail_job(reason) : members_.fail(reason);
-}
-
-void ControlPlane::send_goodbye() {
-  if (control() == nullptr) return;
-  loop_.post([this] { reject_pending_peers(); });
-  control()->send_goodbye([] {});
 }
 
 void ControlPlane::find_coordinator(std::vector<int> succession, const std::string& reason) {
   if (succession.empty()) return members_.fail(evicted_prefix + ": " + reason);
   const int next = succession.front();
   if (next == members_.rank()) {
-    if (!has_model_)
-      return members_.fail("the job's model became unreachable before this site had received it: " + reason);
     const Generation last = members_.started_generation();
     if (std::exchange(failover_generation_, last.number) != last.number) failover_start_s_ = loop_.now();
     return void(lead(reason));
@@ -152,8 +100,7 @@ void ControlPlane::probe_ranks(std::vector<int> others) {
     const auto started = members_.started_generation().number;  // 0 if this rank has only just joined
     if (result.stream && started > 0 && result.hello.epoch > started) return prober->fail_job(evicted_prefix);
     const bool was_restarted = started > 0 && result.hello.epoch == 0;
-    const bool has_left = members_.is_open() && result.hello.started_ms == 0;
-    if (result.stream && is_older && !was_restarted && !has_left) return follow(std::move(result), false);
+    if (result.stream && is_older && !was_restarted) return follow(std::move(result), false);
     probe_ranks(std::move(others));
   };
   dial_(next, is_older ? ConnectionKind::control : ConnectionKind::probe, std::move(on_result));

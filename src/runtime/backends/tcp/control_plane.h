@@ -34,20 +34,10 @@ class ControlPlane {
   // Accepts a peer that considers this process the coordinator, which it may be about to become.
   void accept(AuthenticatedPeer peer);
   void set_elastic(bool enabled);
-  // See Backend::defer_joins.
-  void defer_joins(bool defers);
-  // On the coordinator, starts a new generation unless one is pending.
-  void restart_generation(const std::string& reason);
-  void set_has_model(bool has_model) { has_model_ = has_model; }  // thread-safe
-  // Makes this process leave the job. If it is the coordinator, all members leave.
-  void dissolve(const std::string& reason);
-  // Ends the control connections of a site that has left, without waiting. Thread-safe.
-  void send_goodbye();
 
  private:
   void use(std::unique_ptr<ControlEndpoint> control, int coordinator_rank);
   void reject_pending_peers(int coordinator = -1);
-  void reconnect(const Hello& coordinator, double until_s, const std::function<void()>& give_up);
   void find_coordinator(std::vector<int> succession, const std::string& reason);
   void probe_ranks(std::vector<int> others);
 
@@ -56,7 +46,6 @@ class ControlPlane {
   const FailurePolicy policy_;
   const DialFunction dial_;
   bool elastic_ = false, probing_ = false;
-  std::atomic<bool> has_model_ = true;
   // The generation in which the current failover began, and its start time.
   std::optional<std::uint32_t> failover_generation_;
   double failover_start_s_ = 0;
@@ -64,7 +53,6 @@ class ControlPlane {
   int redirected_by_ = -1;                                  // the rank that last redirected this process
   std::vector<std::unique_ptr<ControlEndpoint>> controls_;  // the node may still use a retired endpoint
   std::atomic<ControlEndpoint*> control_{nullptr};
-  Timer reconnect_timer_;
   int coordinator_rank_ = 0;
   Coordinator* coordinator_ = nullptr;  // the active endpoint, if this rank is the coordinator
 };

@@ -29,7 +29,6 @@ struct Coordinator::RankState {
 
   std::unique_ptr<ControlChannel> channel;  // null if not connected, and for the coordinator itself
   int silent_ticks = 0;
-  Timer reconnect_timer;
   bool left = false;     // has sent a goodbye
   bool evicted = false;  // has been evicted
   // Has restarted and is not a member yet. `join_request` holds its request once received.
@@ -48,17 +47,13 @@ Coordinator::Coordinator(Scheduler& loop, Membership& members, const FailurePoli
     : ControlEndpoint(loop, members, policy),
       succession_(members.generation().members),
       probe_(std::move(probe)) {
-  for (int rank = 0; rank < members.size(); ++rank) {
-    ranks_.push_back(std::make_unique<RankState>());
-    state(rank).evicted = members.is_open() && rank != members.rank();
-  }
-  assembled_ = members.is_open();
+  for (int rank = 0; rank < members.size(); ++rank) ranks_.push_back(std::make_unique<RankState>());
 }
 
 Coordinator::~Coordinator() = default;
 
 bool Coordinator::wait_for_ranks(double seconds) {
-  return members_.wait([this] { return members_.is_open() || connected_ == members_.size(); }, seconds);
+  return members_.wait([this] { return connected_ == members_.size(); }, seconds);
 }
 
 std::vector<int> Coordinator::missing() const {
@@ -103,8 +98,6 @@ std::string Coordinator::rejection_reason(const AuthenticatedPeer& peer) const {
   if (!is_join && (state(rank).evicted || is_recovering()))
     return fmt::format("{}, according to {}", evicted_prefix, members_.describe_rank(members_.rank()));
   if (rank == members_.rank() || (state(rank).channel && (!is_join || is_alive(rank)))) {
-    if (members_.is_open())
-      return fmt::format("a running site is already named {}; give each site its own name", hello.host);
     return fmt::format("two processes claim rank {}: {} and {}; each process needs a unique rank", rank,
                        members_.describe_rank(rank), client);
   }
@@ -114,13 +107,7 @@ std::string Coordinator::rejection_reason(const AuthenticatedPeer& peer) const {
 void Coordinator::accept(AuthenticatedPeer peer) {
   const Hello& hello = peer.hello;
   const bool is_join = hello.purpose == ConnectionKind::join;
-  const bool is_leaving = goodbye_sent_ || (members_.is_open() && members_.failure());
-  if (is_leaving && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
-  // A site that has chosen the rank of another one tries again.
-  const bool is_taken =
-      members_.is_open() && hello.rank < ranks_.size() && !state(static_cast<int>(hello.rank)).evicted;
-  if (is_taken && members_.member(static_cast<int>(hello.rank)).host != hello.host)
-    return reject(std::move(peer), "");
+  if (goodbye_sent_ && is_elastic()) return reject(std::move(peer), "");  // it will find the next coordinator
   if (const std::string reason = rejection_reason(peer); !reason.empty()) {
     reject(std::move(peer), reason);
     if (!assembled_ && !is_recovering()) fail_job(reason, ErrorKind::invalid_argument);
@@ -131,8 +118,7 @@ void Coordinator::accept(AuthenticatedPeer peer) {
     if (!state(rank).evicted) continue_without({rank}, members_.describe_rank(rank) + " was restarted");
     connect(rank, std::move(peer.stream));
     state(rank).evicted = state(rank).joining = true;
-    // A forwarded connection has no address, but its site has been introduced.
-    state(rank).address = peer.address.empty() ? members_.member(rank).address : peer.address;
+    state(rank).address = peer.address;
     return;
   }
   if (!assembled_)
@@ -156,8 +142,7 @@ void Coordinator::take_over(const std::string& reason, double since_s) {
     if (state(rank).is_active() && !contains(succession_, rank)) succession_.push_back(rank);
   }
   for (int rank = 0; rank < members_.size(); ++rank) {
-    const bool is_lost_site = members_.is_open() && state(rank).left;  // its connection may still be open
-    if (state(rank).channel && (is_lost_site || !state(rank).channel->is_open())) drop(rank);
+    if (state(rank).channel && !state(rank).channel->is_open()) drop(rank);
     state(rank).evicted = state(rank).joining || !contains(succession_, rank);
   }
   assembled_ = true;
@@ -186,13 +171,11 @@ void Coordinator::await_members() {
   survivors.resize(survivors.size() - next.joined.size());
   const bool has_quorum = is_quorum(next.members), quorum_without_joiners = is_quorum(survivors);
   const double waited_s = loop_.now() - recovery_start_s_;
-  const double reconnect_s = members_.is_open() ? 3 * grace_s : grace_s;  // a site may need a forwarder
-  const double required_wait_s = quorum_without_joiners ? std::min(reconnect_s, policy_.heartbeat_timeout_s)
+  const double required_wait_s = quorum_without_joiners ? std::min(grace_s, policy_.heartbeat_timeout_s)
                                                         : 1.5 * policy_.heartbeat_timeout_s;
-  if (is_responsive_quorum(next.members) && (all_reconnected || waited_s >= required_wait_s))
+  if (has_quorum && (all_reconnected || waited_s >= required_wait_s))
     return continue_without(missed, recovery_reason_);
-  members_.set_has_quorum(has_quorum || waited_s <= grace_s);
-  if (!has_quorum && !members_.is_open() && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
+  if (!has_quorum && waited_s > max_timeouts * policy_.heartbeat_timeout_s) {
     return fail_job(
         fmt::format("{}\nonly {} of {} ranks remain, but {} are required to continue; see `min_ranks`",
                     recovery_reason_, present, members_.size(), policy_.min_ranks));
@@ -205,34 +188,7 @@ void Coordinator::await_members() {
 }
 
 bool Coordinator::is_quorum(const std::vector<int>& ranks) const {
-  return members_.is_open() ? members_.is_majority(ranks) : std::ssize(ranks) >= policy_.min_ranks;
-}
-
-// Returns whether `ranks` are a quorum even without the sites that seem dead. Later quorums need a majority
-// of each announced generation, so one that relies on a dead site would make the job wait for that site.
-bool Coordinator::is_responsive_quorum(std::vector<int> ranks) const {
-  const auto is_silent = [this](int rank) {
-    return state(rank).channel && !state(rank).joining && !is_alive(rank);
-  };
-  if (members_.is_open()) std::erase_if(ranks, is_silent);
-  return is_quorum(ranks);
-}
-
-void Coordinator::publish(const SiteReport& report) {
-  members_.record_site_report(report);
-  const std::string text = pack(report);
-  for (int rank = 0; rank < members_.size(); ++rank) {
-    const RankState& peer = state(rank);
-    if (rank != report.rank && (peer.is_active() || peer.join_request))
-      peer.channel->send(MessageType::site_report, text);
-  }
-}
-
-void Coordinator::introduce(const RankInfo& info) {
-  check_rank(info.rank);
-  const bool is_vacant = state(info.rank).evicted && !state(info.rank).joining;
-  if (is_vacant && members_.member(info.rank).incarnation != info.member.incarnation)
-    members_.set_member(info);
+  return std::ssize(ranks) >= policy_.min_ranks;
 }
 
 // Each client closes its connection when it receives the redirect.
@@ -261,7 +217,7 @@ void Coordinator::drop(int rank) {
 bool Coordinator::is_alive(int rank) const {
   constexpr double max_delay_s = 0.75;  // of a heartbeat
   return !state(rank).evicted && state(rank).channel->is_open() &&
-         (state(rank).silent_ticks - heartbeat_ticks_) * tick_s_ < max_delay_s;
+         (state(rank).silent_ticks - 1) * tick_s_ < max_delay_s;
 }
 
 void Coordinator::connect(int rank, std::unique_ptr<Stream> stream) {
@@ -285,33 +241,23 @@ void Coordinator::admit(int rank, const RoundMessage& part) {
   std::vector<RankInfo> all;
   for (const RankInfo& info : response.all) {
     if (info.rank == rank) all.push_back(joining_rank);
-    if (info.rank != rank && (!members_.is_open() || !state(info.rank).evicted))
-      all.push_back({info.member, info.port, response.config, info.rank});
+    if (info.rank != rank) all.push_back({info.member, info.port, response.config, info.rank});
   }
   for (RankInfo& info : all)
     std::erase_if(info.config, [](const auto& entry) { return entry.name == "resume"; });
   const ErrorKind kind = rejection ? ErrorKind::peer_lost : ErrorKind::invalid_argument;
-  if (!rejection) rejection = config_mismatch(all, members_.is_open());
+  if (!rejection) rejection = config_mismatch(all);
   if (rejection) return send_failure(rank, *rejection, kind);
   members_.set_member(joining_rank);
-  // While a site waits for a majority, others may ask it for their former ranks.
-  if (members_.is_open() && is_recovering())
-    state(rank).channel->send(MessageType::roster, pack(response.all));
   state(rank).join_request = {part.round, part.kind, pack(joining_rank)};
-  if (members_.admission() == Membership::Admission::immediate) return continue_without({}, "");
-  members_.set_admission(Membership::Admission::requested);
-}
-
-void Coordinator::admit_deferred() {
-  if (std::ranges::any_of(ranks_, [](const auto& peer) { return peer->join_request.has_value(); }))
-    continue_without({}, "");
+  continue_without({}, "");
 }
 
 void Coordinator::on_message(int rank, MessageType type, std::string_view text) {
   if (retired_) return;
   RankState& from = state(rank);
   if (from.joining && type == MessageType::contribution) return admit(rank, unpack<RoundMessage>(text));
-  if (from.evicted && !(from.joining && type == MessageType::introduction)) return;
+  if (from.evicted) return;
   from.silent_ticks = 0;
   switch (type) {
     case MessageType::heartbeat: {
@@ -331,23 +277,15 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
       if (!goodbye_sent_) from.channel->send(MessageType::bye, "");
       if (is_elastic()) continue_without({rank}, members_.describe_rank(rank) + " has left");
       return finish_if_drained();
-    case MessageType::site_report: {
-      auto report = unpack<SiteReport>(text);
-      report.rank = rank;
-      return publish(report);
-    }
-    case MessageType::introduction: return introduce(unpack<RankInfo>(text));
     case MessageType::digest:
-    case MessageType::fragment:
+    case MessageType::launcher:
     case MessageType::members:
-    case MessageType::roster:
     case MessageType::result: break;
   }
   tacit::fail("it sent a message type reserved for the coordinator");
 }
 
-// A client that has not contributed yet may have timed out and will reconnect. A site may always
-// reconnect, if it does so soon.
+// A client that has not contributed yet may have timed out and will reconnect.
 void Coordinator::on_disconnect(int rank, const std::string& reason) {
   if (retired_) return drop(rank);
   RankState& peer = state(rank);
@@ -356,20 +294,10 @@ void Coordinator::on_disconnect(int rank, const std::string& reason) {
     drop(rank);
   } else if (peer.joining) {
     drop(rank);
-  } else if (!peer.left && !peer.evicted && !(members_.is_open() && is_elastic() && !is_recovering())) {
+  } else if (!peer.left && !peer.evicted) {
     continue_without({rank}, disconnect_message(rank, reason), last_status_suffix({rank}));
-  } else if (peer.is_active()) {
-    await_reconnect(rank, policy_.reconnect_timeout_s());
-    if (on_site_disconnect_) on_site_disconnect_(rank);
   }
   finish_if_drained();
-}
-
-void Coordinator::await_reconnect(int rank, double seconds) {
-  state(rank).reconnect_timer = loop_.after(seconds, [this, rank] {
-    if (!retired_ && state(rank).is_active() && !state(rank).channel->is_open())
-      continue_without({rank}, disconnect_message(rank, ""));
-  });
 }
 
 // A rank's own error is the most informative, so a rank reported by a peer gets a moment to send it. If the
@@ -385,24 +313,19 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
   if (earlier || (std::exchange(failure_reported_, true) && !failure.certain)) return;
   constexpr double report_delay_s = 0.5;
   report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter] {
-    continue_without(ranks_to_evict(failure.failed_rank, reporter),
+    continue_without(ranks_to_evict(failure.failed_rank),
                      fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
                                  failure.message, members_.describe_rank(reporter)),
                      last_status_suffix({failure.failed_rank}));
   });
 }
 
-// Links between sites are reset more often. If one keeps failing, the younger of its two ends is evicted.
-std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
-  const bool is_open = members_.is_open();
-  const double window_s =
-      is_open ? std::max(20.0, 2 * policy_.heartbeat_timeout_s) : 60;  // outlasts a failed dial
-  if (is_open && std::ranges::find(succession_, suspect) < std::ranges::find(succession_, reporter))
-    suspect = reporter;
+std::vector<int> Coordinator::ranks_to_evict(int suspect) {
+  constexpr double window_s = 60;  // outlasts a failed dial
   RankState& peer = state(suspect);
   peer.reports =
       loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
-  if (is_elastic() && peer.reports < (is_open ? 4 : 2)) return {};
+  if (is_elastic() && peer.reports < 2) return {};
   return {suspect};
 }
 
@@ -443,9 +366,7 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
   if (next.members.empty() || next.members.front() != members_.rank()) {
     return members_.fail(reason + details, kind);  // the others continue once this rank sends its goodbye
   }
-  // Without a loss, the job depends on a silent site no more than before.
-  const bool may_start = lost.empty() ? is_quorum(next.members) : is_responsive_quorum(next.members);
-  if (!may_start) {
+  if (!is_quorum(next.members)) {
     for (const int rank : lost) drop(rank);
     return take_over(reason + details, loop_.now());
   }
@@ -547,11 +468,6 @@ void Coordinator::deliver_when_flushed() {
 
 void Coordinator::queue_goodbye() {
   goodbye_sent_ = true;
-  // After the last round, the coordinator has no successor, so its failure ends the job on all sites.
-  if (const auto failure = members_.failure(); failure && members_.is_open() && !is_elastic()) {
-    const std::string message = members_.describe_rank(members_.rank()) + " failed: " + *failure;
-    broadcast(MessageType::failed, pack(FailureReport{.message = message.substr(0, max_failure_bytes)}));
-  }
   for (const auto& peer : ranks_) {
     if (peer->is_active()) peer->channel->send(MessageType::bye, "");
   }
@@ -567,17 +483,16 @@ bool Coordinator::is_drained() const {
 
 void Coordinator::tick() {
   if (members_.failure() || goodbye_sent_) return;
-  if (is_heartbeat_due()) send_heartbeats();
+  send_heartbeats();
   check_heartbeats();
-  if (!members_.is_open() || !is_elastic()) check_round();
+  check_round();
 }
 
 // Sends each rank the status of all others in one write.
 void Coordinator::send_heartbeats() {
   const std::vector<StatusReport> all = digest();
   const std::size_t total_bytes = all.size() * all.size() * sizeof(StatusReport);
-  const bool sends_digest =
-      is_heartbeat_due(1 + static_cast<long>(total_bytes / digest_bytes) / heartbeat_ticks_);
+  const bool sends_digest = ticks_ % (1 + static_cast<long>(total_bytes / digest_bytes)) == 0;
   const std::string heartbeat = make_heartbeat();
   for (int rank = 0; rank < members_.size(); ++rank) {
     const RankState& peer = state(rank);
@@ -600,7 +515,6 @@ void Coordinator::check_heartbeats() {
     RankState& peer = state(rank);
     if (!peer.is_active()) continue;
     ++others;
-    if (members_.take_data_heartbeat(rank)) peer.silent_ticks = 0;
     if (++peer.silent_ticks > timeout_ticks()) timed_out.push_back(rank);
     if (peer.silent_ticks > timeout_ticks() / 2) silent.push_back(rank);
   }
@@ -643,7 +557,6 @@ void Coordinator::check_round() {
     if (++peer.stalled_ticks <= policy_.timeout_s / tick_s_) progressing = true;
   }
   if (progressing || late.empty()) return;
-  if (members_.is_open()) return;  // sites have their own timeouts
   std::string lines = ". Last known status:";
   for (const int rank : late)
     lines += "\n" + (rank == members_.rank() ? members_.describe_rank(rank) : members_.last_status(rank));

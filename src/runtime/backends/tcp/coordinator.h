@@ -21,22 +21,10 @@ class Coordinator final : public ControlEndpoint {
   ~Coordinator() override;
 
   void retire(int coordinator) override;
-  void publish(const SiteReport& report) override;
-  void introduce(const RankInfo& info) override;
   // Returns whether the client is looking for a later job at this address. Call on the event loop thread.
   [[nodiscard]] bool is_for_next_job(const Hello& client) const;
   // Accepts an authenticated rank. Call on the event loop thread.
   void accept(AuthenticatedPeer peer);
-  // Admits the sites whose requests have been deferred. Call on the event loop thread.
-  void admit_deferred();
-  // Sets a function that is called when the connection of a site closes, which may then reconnect.
-  void on_site_disconnect(std::function<void(int rank)> callback) {
-    on_site_disconnect_ = std::move(callback);
-  }
-  // Evicts such a site unless it reconnects within that time, which replaces any earlier limit.
-  void await_reconnect(int rank, double seconds);
-  // Starts a new generation without evicting a rank.
-  void restart_generation(const std::string& reason) { continue_without({}, reason); }
   // Takes over from a coordinator that was lost at time `since_s`. Starts a new generation once all younger
   // members have reconnected or timed out.
   void take_over(const std::string& reason, double since_s);
@@ -61,8 +49,7 @@ class Coordinator final : public ControlEndpoint {
 
   void await_members();
   [[nodiscard]] bool is_quorum(const std::vector<int>& ranks) const;
-  [[nodiscard]] bool is_responsive_quorum(std::vector<int> ranks) const;
-  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect, int reporter);
+  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect);
   void drop(int rank);
   [[nodiscard]] std::string rejection_reason(const AuthenticatedPeer& peer) const;
   [[nodiscard]] bool is_alive(int rank) const;
@@ -97,7 +84,6 @@ class Coordinator final : public ControlEndpoint {
   std::string recovery_reason_;
   double recovery_start_s_ = 0;
   const std::function<void(std::vector<int> absent)> probe_;
-  std::function<void(int rank)> on_site_disconnect_;
   Combiner combine_;
   std::optional<RoundMessage> pending_result_;  // held until it has been sent to all ranks
   Timer report_timer_, recovery_timer_;

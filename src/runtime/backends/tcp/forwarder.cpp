@@ -4,34 +4,18 @@
 
 namespace tacit::tcp {
 
-void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, tacit_rate_limit limit) {
-  Link& link = add_link(std::move(one), std::move(other), limit);
+void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, RateLimit limit) {
+  Link& link = links_.emplace_back();
+  link.client = {std::move(one), &link.server, limit.bytes_per_s, &due_s_[{limit.one, limit.other}]};
+  link.server = {std::move(other), &link.client, limit.bytes_per_s, &due_s_[{limit.other, limit.one}]};
+  open_ = links_.size();
   read(link.server);
   read(link.client);
 }
 
-void Forwarder::connect(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server) {
-  if (is_closed_) return;
-  Link& link = add_link(std::move(client), std::move(server), {});
-  write(link.server, 1);
-  read(link.client);
-}
-
 void Forwarder::close() {
-  is_closed_ = true;
   links_.clear();
   open_ = 0;
-}
-
-Forwarder::Link& Forwarder::add_link(std::unique_ptr<Stream> client, std::unique_ptr<Stream> server,
-                                     tacit_rate_limit limit) {
-  client->begin_payload();
-  server->begin_payload();
-  Link& link = links_.emplace_back();
-  link.client = {std::move(client), &link.server, limit.bytes_per_s, &due_s_[{limit.one, limit.other}]};
-  link.server = {std::move(server), &link.client, limit.bytes_per_s, &due_s_[{limit.other, limit.one}]};
-  open_ = links_.size();
-  return link;
 }
 
 void Forwarder::read(End& end) {
@@ -63,7 +47,6 @@ void Forwarder::write_when_due(End& end, std::size_t bytes) {
 
 // Passes on what an end has sent. An error is left to the other end's read, so that its last bytes arrive.
 void Forwarder::write(End& end, std::size_t bytes) {
-  bytes_ += bytes;
   write_all(*end.other->stream, std::span(end.received).first(bytes),
             [this, &end](const auto&) { read(end); });
 }

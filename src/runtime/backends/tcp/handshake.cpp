@@ -17,9 +17,9 @@ namespace {
 using FixedString = std::array<char, 48>;
 
 struct PeerIdentity {
-  std::uint64_t pid = 0, incarnation = 0, started_ms = 0;
-  FixedString host{}, coordinator{}, listener{}, job_name{};
-  std::uint16_t coordinator_port = 0, listener_port = 0, coordinator_rank = 0, has_quorum = 0;
+  std::uint64_t pid = 0, incarnation = 0;
+  FixedString host{}, coordinator{};
+  std::uint64_t coordinator_port = 0;
 };
 static_assert(sizeof(PeerIdentity) + sizeof(Hash) == proof_bytes);
 static_assert(sizeof(Rejection) + sizeof(PeerIdentity) + sizeof(Hash) == verdict_bytes);
@@ -38,18 +38,8 @@ PeerIdentity identity_of(const Hello& hello) {
     std::copy_n(text.begin(), std::min(text.size(), chars.size() - 1), chars.begin());
     return chars;
   };
-  const auto narrow = [](int value) { return static_cast<std::uint16_t>(value); };
-  return {hello.pid,
-          hello.incarnation,
-          hello.started_ms,
-          to_fixed(hello.host),
-          to_fixed(hello.coordinator.address),
-          to_fixed(hello.listener.address),
-          to_fixed(hello.job_name),
-          narrow(hello.coordinator.port),
-          narrow(hello.listener.port),
-          narrow(hello.coordinator_rank),
-          narrow(hello.has_quorum ? 1 : 0)};
+  return {hello.pid, hello.incarnation, to_fixed(hello.host), to_fixed(hello.coordinator.address),
+          static_cast<std::uint64_t>(hello.coordinator.port)};
 }
 
 // Replaces characters that cannot occur in a host name or address.
@@ -89,12 +79,8 @@ void Handshake::read_identity(ByteSpan received) {
   peer_.pid = identity.pid;
   peer_.incarnation = identity.incarnation;
   peer_.host = sanitized(identity.host);
-  peer_.coordinator = {sanitized(identity.coordinator), identity.coordinator_port};
-  peer_.coordinator_rank = identity.coordinator_rank;
-  peer_.listener = {sanitized(identity.listener), identity.listener_port};
-  peer_.job_name = sanitized(identity.job_name);
-  peer_.started_ms = identity.started_ms;
-  peer_.has_quorum = identity.has_quorum != 0;
+  peer_.coordinator = {sanitized(identity.coordinator),
+                       static_cast<std::uint16_t>(identity.coordinator_port)};
 }
 
 void Handshake::sign(std::string_view role, std::span<std::byte> message) const {
@@ -152,7 +138,7 @@ Rejection ServerHandshake::on_hello(ByteSpan received, const Hello& local) {
   std::copy(received.begin(), received.end(), hello_.begin());
   static_cast<HelloHeader&>(peer_) = load_value<HelloHeader>(received, 0);
   if (peer_.job != local.job) return Rejection::job;
-  if (peer_.purpose > ConnectionKind::download) return Rejection::garbage;
+  if (peer_.purpose > ConnectionKind::forward) return Rejection::garbage;
   local_ = local;
   store_with_nonce(local, response_);
   sign("answerer", std::span(response_).subspan(hello_bytes));

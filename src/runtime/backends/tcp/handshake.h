@@ -13,12 +13,12 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol_version = 28;
+inline constexpr std::uint32_t protocol_version = 29;
 inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;
-inline constexpr std::size_t proof_bytes = 256;
-inline constexpr std::size_t verdict_bytes = 260;
+inline constexpr std::size_t proof_bytes = 152;
+inline constexpr std::size_t verdict_bytes = 156;
 
 using Hash = std::array<std::byte, 32>;
 using ByteSpan = std::span<const std::byte>;
@@ -27,13 +27,12 @@ Hash sha256(std::string_view text);
 enum class ConnectionKind : std::uint16_t {
   control,
   data,
-  join,       // a control connection to a running job
-  probe,      // asks whether the job is running; in a response, the server does not know yet
-  callback,   // stays idle until the server uses it to connect to the client; see Dialer::add_callback
-  status,     // requests the status of a job of sites
-  departure,  // announces that the client, a site, has left its job
-  forward,    // carries another connection to the site whose rank is `index`; see Forwarder
-  download,   // carries the shared model to the client, which is about to join; see ModelDownload
+  join,      // a control connection to a running job
+  probe,     // asks whether the job is running; in a response, the server does not know yet
+  channel,   // a named connection between two ranks; see Channels
+  store,     // to the store on rank 0; see StorePort
+  launcher,  // from a machine's gateway to the first machine's Registrar
+  forward,   // between two gateways; a Route follows
 };
 
 enum class Rejection : std::uint32_t {
@@ -73,12 +72,6 @@ struct Hello : HelloHeader {
   std::uint64_t incarnation = 0;  // see Member
   std::string host;               // at most 47 characters; invalid ones are received as '?'
   Endpoint coordinator;           // its port is set if the job is running
-  int coordinator_rank = 0;
-  // Set only by sites.
-  std::string job_name;          // empty until the site knows its job
-  Endpoint listener;             // its address is empty unless one is advertised
-  std::uint64_t started_ms = 0;  // the Unix time at which its job was started; 0 if it is in none
-  bool has_quorum = false;
 };
 
 // State shared by both sides of the handshake. peer() must not be trusted until authenticated() is true.

@@ -8,6 +8,7 @@
 #include <sstream>
 #include <vector>
 
+#include "backends/tcp/local_sockets.h"
 #include "backends/tcp/tcp.h"
 #include "base/error.h"
 #include "base/text.h"
@@ -29,6 +30,11 @@ std::shared_ptr<const std::ptrdiff_t> reserve_instance_index(const Identity& ide
   auto index = std::make_shared<const std::ptrdiff_t>(free - indices.begin());
   free == indices.end() ? indices.push_back(index) : void(*free = index);
   return index;
+}
+
+void separate_instances(JobSettings& settings) {
+  settings.instance_index = reserve_instance_index(settings.identity);
+  if (*settings.instance_index > 0) settings.identity.job += fmt::format(" ({})", *settings.instance_index);
 }
 
 }  // namespace
@@ -77,13 +83,31 @@ JobSettings parse_job_settings(Args& args) {
   if (rank >= 0) overrides.rank = rank;
   if (port > 0) overrides.port = port;
   settings.any_port = port == 0 && !settings.rendezvous.empty();
-  settings.identity = resolve_identity(overrides, settings.environment, settings.rendezvous.empty());
+  const bool has_own_address = !settings.rendezvous.empty() || !overrides.master.empty() || overrides.port;
+  const auto gateway =
+      has_own_address || (overrides.rank && overrides.size) ? std::nullopt : variables("TACIT_GATEWAY");
+  settings.identity = resolve_identity(overrides, variables, settings.rendezvous.empty() && !gateway);
   if (!settings.rendezvous.empty()) settings.identity.master = overrides.master;
   if (settings.min_ranks < 0)
     settings.min_ranks = settings.identity.size > 2 ? settings.identity.size / 2 + 1 : 0;
-  settings.instance_index = reserve_instance_index(settings.identity);
-  if (*settings.instance_index > 0) settings.identity.job += fmt::format(" ({})", *settings.instance_index);
+  if (gateway) {
+    const auto network = LocalNetwork::find(*gateway, settings.identity.rank);
+    if (!network) fail("the launcher that has set TACIT_GATEWAY has exited; unset that variable");
+    use_gateway(settings, *network);
+  } else {
+    separate_instances(settings);
+  }
   return settings;
+}
+
+void use_gateway(JobSettings& settings, const LocalNetwork& network) {
+  settings.local = std::make_shared<LocalNetwork>(network);
+  settings.encryption = Encryption::never;  // the gateways encrypt
+  settings.identity.job = "launch";
+  separate_instances(settings);
+  settings.identity.master = machine_address(0);
+  settings.identity.port = 1 + static_cast<int>(*settings.instance_index);
+  settings.identity.port_taken = false;
 }
 
 void write_rendezvous_file(const std::string& path, const Endpoint& endpoint) {

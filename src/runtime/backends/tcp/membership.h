@@ -28,10 +28,8 @@ inline const std::string evicted_prefix = "this rank was evicted from the job";
 
 class Membership {
  public:
-  // `poll`, if set, is called about every 100 ms during `wait`. An open job starts with this rank alone, and
-  // any other may join.
-  Membership(int rank, int size, std::function<void()> poll = {}, bool is_open = false);
-  [[nodiscard]] bool is_open() const { return is_open_; }
+  // `poll`, if set, is called about every 100 ms during `wait`.
+  Membership(int rank, int size, std::function<void()> poll = {});
   [[nodiscard]] int rank() const { return rank_; }
   [[nodiscard]] int size() const { return static_cast<int>(entries_.size()); }
 
@@ -53,10 +51,6 @@ class Membership {
   void publish(const Status& status);
   void publish(const Position& position);
   [[nodiscard]] Status local_status() const;
-  // Records that this rank is blocked. A site's status shows a wait only shortly after that.
-  void note_waiting();
-  // Returns whether another member that has the job's model is blocked.
-  [[nodiscard]] bool is_another_waiting() const;
   // Records a status that another rank reported `age_s` seconds ago.
   void record_status(int rank, const Status& status, double age_s);
   [[nodiscard]] StatusReport last_report(int rank) const;
@@ -65,35 +59,6 @@ class Membership {
   [[nodiscard]] std::string describe_others() const;
   // See Transport::peer_bytes_transferred().
   [[nodiscard]] double peer_bytes_transferred() const;
-
-  void record_site_report(const SiteReport& report);
-  // Returns the text of a rank's last SiteReport, or "".
-  [[nodiscard]] std::string site_report(int rank) const;
-  // Count and return the bytes that this process has sent and received on data connections.
-  void count_traffic(std::size_t sent, std::size_t received) { sent_ += sent, received_ += received; }
-  [[nodiscard]] std::pair<std::size_t, std::size_t> traffic() const { return {sent_, received_}; }
-  // Record that data has arrived from a rank, and return whether it has since the last call. Between sites,
-  // data counts as a heartbeat, because it can crowd out the real ones.
-  void note_data(int rank) { entries_[static_cast<std::size_t>(rank)].has_sent_data = true; }
-  bool take_data_heartbeat(int rank) {
-    return is_open_ && entries_[static_cast<std::size_t>(rank)].has_sent_data.exchange(false);
-  }
-
-  // Returns whether `ranks` may continue an open job: they are a majority of the last started generation, and
-  // of each later one, which other ranks may have started. The lowest rank breaks a tie. No two disjoint sets
-  // can qualify, but a rank that rejoins has forgotten its generations and may vote again in an older one.
-  // Ranks that have departed are not counted.
-  [[nodiscard]] bool is_majority(const std::vector<int>& ranks) const;
-  // Records that a rank's current process has left the job and cannot continue it with other ranks.
-  void record_departure(int rank);
-  [[nodiscard]] bool has_departed(int rank) const;
-  // See Backend::defer_joins. Only the event loop thread may change this.
-  enum class Admission : unsigned char { immediate, deferred, requested };
-  [[nodiscard]] Admission admission() const { return admission_; }
-  void set_admission(Admission admission) { admission_ = admission; }
-  // False while the coordinator is known to be waiting for a quorum.
-  [[nodiscard]] bool has_quorum() const { return has_quorum_; }
-  void set_has_quorum(bool has_quorum) { has_quorum_ = has_quorum; }
 
   // Records the first failure and wakes all waiters.
   void fail(const std::string& message, ErrorKind kind = ErrorKind::peer_lost);
@@ -126,14 +91,10 @@ class Membership {
     Status status;
     bool reported = false;     // has reported a status
     double reported_at_s = 0;  // local time of the last report
-    std::string site_report;
-    bool has_departed = false;
-    std::atomic<bool> has_sent_data = false;
   };
   [[nodiscard]] const Entry& entry(int rank) const { return entries_[static_cast<std::size_t>(rank)]; }
 
   const int rank_;
-  const bool is_open_;
   const std::function<void()> poll_;
   mutable std::mutex mutex_;
   std::condition_variable changed_;
@@ -142,14 +103,10 @@ class Membership {
   std::vector<ConfigEntry> config_;
   std::string last_broadcast_;
   Position position_;  // this rank's position
-  double waiting_at_s_ = 0;
-  std::atomic<Admission> admission_ = Admission::immediate;
   std::optional<std::string> failure_;
   std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, started_;
-  std::vector<std::vector<int>> electorates_;  // the members of `started_` and of all later generations
-  std::atomic<bool> change_pending_{false}, has_quorum_{true};
-  std::atomic<std::size_t> sent_{0}, received_{0};
+  std::atomic<bool> change_pending_{false};
   std::mutex callback_mutex_;
   std::function<void()> on_change_;
 };

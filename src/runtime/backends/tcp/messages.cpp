@@ -27,20 +27,17 @@ std::string format_value(const ConfigValue& value) {
   return value->empty() ? "empty" : *value;
 }
 
-// Returns "rank 0 (host a)", "ranks 1-3" or "sites a and b".
-std::string describe_group(const std::vector<const RankInfo*>& group, bool are_sites) {
+// Returns "rank 0 (host a)" or "ranks 1-3".
+std::string describe_group(const std::vector<const RankInfo*>& group) {
   std::vector<int> ranks;
-  std::vector<std::string> hosts;
   for (const RankInfo* info : group) {
     ranks.push_back(info->rank);
-    hosts.push_back(info->member.host);
   }
-  if (are_sites) return (group.size() == 1 ? "site " : "sites ") + join_list(hosts);
-  return name_of(ranks) + (group.size() == 1 ? fmt::format(" (host {})", hosts.front()) : "");
+  return name_of(ranks) + (group.size() == 1 ? fmt::format(" (host {})", group.front()->member.host) : "");
 }
 
 // Returns "`schedule` is every(6) on rank 0 (host a) and every(8) on ranks 1-3", or "" if all ranks agree.
-std::string describe_mismatch(const std::string& name, const std::vector<RankInfo>& ranks, bool are_sites) {
+std::string describe_mismatch(const std::string& name, const std::vector<RankInfo>& ranks) {
   using Group = std::pair<ConfigValue, std::vector<const RankInfo*>>;
   std::vector<Group> groups;
   for (const RankInfo& info : ranks) {
@@ -53,7 +50,7 @@ std::string describe_mismatch(const std::string& name, const std::vector<RankInf
   if (groups.size() < 2) return "";
   std::vector<std::string> items;
   for (const auto& [value, holders] : groups)
-    items.push_back(fmt::format("{} on {}", format_value(value), describe_group(holders, are_sites)));
+    items.push_back(fmt::format("{} on {}", format_value(value), describe_group(holders)));
   return fmt::format("`{}` is {}", name, join_list(items));
 }
 
@@ -65,12 +62,9 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::digest: return std::size_t{8} << 20;
     case MessageType::contribution: return std::size_t{1} << 20;
     case MessageType::result: return std::size_t{16} << 20;
-    case MessageType::site_report:
-    case MessageType::introduction:
     case MessageType::failed: return std::size_t{1} << 16;
-    case MessageType::roster:
+    case MessageType::launcher:
     case MessageType::members: return std::size_t{1} << 24;
-    case MessageType::fragment: return std::size_t{1} << 13;
     case MessageType::bye: break;
   }
   return sizeof(int);
@@ -83,7 +77,7 @@ std::uint32_t checksum(std::span<const std::byte> header, std::string_view text)
 MessageHeader read_message_header(std::span<const std::byte> from) {
   const auto header = load_value<MessageHeader>(from, 0);
   const auto type = static_cast<std::uint32_t>(header.type);
-  if (header.type < MessageType::heartbeat || header.type > MessageType::fragment)
+  if (header.type < MessageType::heartbeat || header.type > MessageType::launcher)
     fail("unknown control message type {}", type);
   if (header.length > max_message_bytes(header.type)) {
     fail("a control message of type {} is limited to {} bytes, got {}", type, max_message_bytes(header.type),
@@ -116,7 +110,7 @@ std::string_view wire::take(std::string_view& in, std::size_t count) {
   return std::exchange(in, in.substr(count)).substr(0, count);
 }
 
-std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, bool are_sites) {
+std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks) {
   std::vector<std::string> names;
   for (const RankInfo& rank : ranks) {
     for (const ConfigEntry& entry : rank.config) {
@@ -126,14 +120,14 @@ std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, b
   std::string text;
   std::size_t differing = 0;
   for (const std::string& name : names) {
-    const std::string item = describe_mismatch(name, ranks, are_sites);
+    const std::string item = describe_mismatch(name, ranks);
     if (item.empty() || ++differing > max_reported_entries) continue;
     text += (text.empty() ? "" : "; ") + item;
   }
   if (differing == 0) return std::nullopt;
   if (differing > max_reported_entries)
     text += fmt::format("; and {} more", differing - max_reported_entries);
-  return fmt::format("all {} must have the same configuration, but {}", are_sites ? "sites" : "ranks", text);
+  return fmt::format("all ranks must have the same configuration, but {}", text);
 }
 
 std::string combine_rank_infos(const std::vector<std::string>& parts) {

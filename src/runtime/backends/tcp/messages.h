@@ -26,10 +26,7 @@ enum class MessageType : std::uint32_t {
   failed,         // a FailureReport: a suspicion from a rank, or the decision of the coordinator
   bye,            // the last message; may name the next coordinator
   members,        // from the coordinator: a new Generation
-  site_report,    // a SiteReport, which the coordinator forwards to all other sites
-  introduction,   // to the coordinator: the RankInfo of a site that is about to join
-  roster,         // from the coordinator: every RankInfo, for a joining site that must wait for a majority
-  fragment,       // of a message on a PeerConnection
+  launcher,       // a LauncherMessage, between a gateway and the Registrar
 };
 
 // Its memory layout is the wire format.
@@ -78,14 +75,6 @@ struct StatusReport {
   auto fields() { return std::tie(rank, age_s, status); }
 };
 
-// What a site publishes about itself.
-struct SiteReport {
-  int rank = 0;
-  bool has_quorum = true;
-  std::string text;  // JSON
-  auto fields() { return std::tie(rank, has_quorum, text); }
-};
-
 // The information that a process contributes to the rendezvous.
 struct RankInfo {
   Member member;
@@ -120,6 +109,26 @@ struct JoinResponse {
   auto fields() { return std::tie(all, config, last_broadcast); }
 };
 
+// Between a machine's Gateway and the Registrar.
+struct LauncherMessage {
+  enum class Kind : std::uint8_t {
+    apply,    // from a machine: `text` is its Machine
+    end,      // from a machine: its ranks have exited; `text` is the failure, if any
+    call,     // passed on: machine `to` must connect to machine `from` and present the `ticket`
+    options,  // to a machine: `text` is the JobOptions
+    roster,   // to a machine: `text` is the Roster
+    failed,   // to a machine: `text` is the failure of another one, which ends this start
+    notice,   // to a machine: `text` is for its user
+    stop,     // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
+  };
+
+  Kind kind = Kind::notice;
+  std::string text = {};
+  std::uint64_t from = 0, to = 0, ticket = 0;
+
+  auto fields() { return std::tie(kind, text, from, to, ticket); }
+};
+
 // Numbers are stored in their in-memory representation, strings and vectors with a length prefix, and structs
 // field by field.
 namespace wire {
@@ -142,8 +151,12 @@ auto fields(T& value) {
 }
 
 // The largest valid value of each type that not every byte represents.
-inline constexpr std::tuple max_values{true, ProcessActivity::ended, static_cast<Channel>(channels - 1),
-                                       RoundKind::finish, ErrorKind::other};
+inline constexpr std::tuple max_values{true,
+                                       ProcessActivity::ended,
+                                       static_cast<Channel>(channels - 1),
+                                       RoundKind::finish,
+                                       ErrorKind::other,
+                                       LauncherMessage::Kind::stop};
 
 template <class T>
 void write(std::string& out, T& value) {
@@ -208,8 +221,8 @@ T unpack(std::string_view text) {
   return value;
 }
 
-// Describes which config entries differ between which ranks or sites. Returns nullopt if all match.
-std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks, bool are_sites = false);
+// Describes which config entries differ between which ranks. Returns nullopt if all match.
+std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks);
 // Combines the rendezvous contributions into the member list. Throws Error if the configurations differ.
 std::string combine_rank_infos(const std::vector<std::string>& parts);
 // Returns, for example, "ranks 0, 2-5 and 7".

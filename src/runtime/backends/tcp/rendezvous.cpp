@@ -23,45 +23,6 @@ constexpr int next_ports = 8;  // ports to try if a launcher occupies the first
 constexpr std::size_t max_pending_limit = 4096;
 constexpr double probe_timeout_s = 1, min_attempt_s = 0.2, advertise_interval_s = 1;
 
-class MasterRendezvous final : public Rendezvous {
- public:
-  explicit MasterRendezvous(const Context& context) : Rendezvous(context) {}
-  ~MasterRendezvous() override;
-
-  bool find_running_job() override;
-  DialResult connect_to_coordinator() override;
-  void open() override;
-  DialResult connect_to_master() override;
-  void check_not_running() override;
-  void complete(Hello& local) const override {
-    if (probing_ && local.coordinator.port == 0) local.purpose = ConnectionKind::probe;
-  }
-  void on_client(AuthenticatedPeer& peer) override;
-  void start_advertising() override;
-  void stop_advertising() override { advertise_timer_ = nullptr, master_listener_ = nullptr; }
-
- private:
-  void listen(const std::string& master, int first, int count);
-  void maintain_file(const std::stop_token& stop);
-  [[nodiscard]] std::vector<Endpoint> candidate_endpoints() const;
-  [[nodiscard]] bool uses_file() const { return !settings_.rendezvous.empty(); }
-  Endpoint probe(double seconds);
-  Endpoint await_clients(double seconds);
-
-  Endpoint master_;       // the original address of rank 0
-  Endpoint coordinator_;  // the coordinator of the running job
-  // Accessed on the event loop thread.
-  std::unique_ptr<Listener> master_listener_;  // takes over `master_` after rank 0 is lost
-  Timer advertise_timer_;
-  std::atomic<bool> is_coordinator_{false};
-  bool probing_ = false;  // the result of find_running_job() is still unknown
-  // Guarded by the Membership mutex: the ranks that have connected, and the coordinator that one of them
-  // reported.
-  std::set<std::uint32_t> clients_;
-  Endpoint reported_coordinator_;
-  std::jthread file_thread_;  // maintains the rendezvous file, so that a stalled disk cannot block the loop
-};
-
 }  // namespace
 
 double backoff_s(int attempts, int rank) {
@@ -80,13 +41,9 @@ Rendezvous::Rendezvous(const Context& context)
       control_plane_(context.control_plane),
       policy_(context.policy),
       self_{host_name(), "", "", getpid(), std::stoull(random_hex(sizeof Member::incarnation), nullptr, 16)},
-      dialer_(loop_, secret_, tls_.get()) {}
+      dialer_(loop_, secret_, tls_.get(), settings_.local.get()) {}
 
-std::unique_ptr<Rendezvous> make_master_rendezvous(const Rendezvous::Context& context) {
-  return std::make_unique<MasterRendezvous>(context);
-}
-
-MasterRendezvous::~MasterRendezvous() {
+Rendezvous::~Rendezvous() {
   file_thread_ = {};
   if (!uses_file() || endpoint_.port == 0) return;
   const auto published = read_rendezvous_file(settings_.rendezvous);  // a later job may have overwritten it
@@ -94,27 +51,31 @@ MasterRendezvous::~MasterRendezvous() {
 }
 
 std::unique_ptr<Listener> Rendezvous::make_listener(const std::string& address, int first, int count) {
-  ListenerOptions options{secret_, tls_.get()};
+  ListenerOptions options{.secret = secret_, .tls = tls_.get(), .local = settings_.local.get()};
+  if (settings_.local) options.deadline_s *= 4;  // a route may be long
   const std::size_t expected_connections =
       settings_.identity.size * static_cast<std::size_t>(settings_.streams);
   options.max_pending = std::clamp(2 * expected_connections, options.max_pending, max_pending_limit);
-  if (settings_.site) options.deadline_s = std::max(options.deadline_s, settings_.heartbeat_timeout_s);
   auto listener = std::make_unique<Listener>(loop_, options, policy_);
   listener->open(address, first, count);
   return listener;
 }
 
-void MasterRendezvous::listen(const std::string& master, int first, int count) {
+Interface Rendezvous::own_interface(const std::string& master) const {
+  if (settings_.local) return {"gateway", machine_address(settings_.local->roster.own), true};
   // Without a master, the rendezvous file publishes the address. Accept other hosts only if a secret is set.
-  const Interface interface = master.empty() && secret_.provided
-                                  ? choose_external_interface(settings_.interface, settings_.environment)
-                                  : choose_interface(settings_.interface, master, settings_.environment);
+  return master.empty() && secret_.provided
+             ? choose_external_interface(settings_.interface, settings_.environment)
+             : choose_interface(settings_.interface, master, settings_.environment);
+}
+
+void Rendezvous::listen(const std::string& master, int first, int count) {
+  const Interface interface = own_interface(master);
   if (!interface.loopback && !secret_.provided) {
     fail(
         "rank {} would listen on {} ({}), which other machines can reach, but no secret is set to "
-        "authenticate peers; start with `tacit launch -H`, which generates one, or create one: {}. With "
-        "torchrun, export that variable on every host before starting it. With Ray, pass a secret to the "
-        "workers: ray.init(runtime_env={{\"env_vars\": {{\"TACIT_SECRET\": secrets.token_hex(32)}}}})",
+        "authenticate peers; start with `tacit launch`, which generates one, or create one: {}. With "
+        "torchrun, export that variable on every host before starting it",
         identity_.rank, interface.address, interface.name, secret_hint);
   }
   self_.address = interface.address;
@@ -126,7 +87,7 @@ void MasterRendezvous::listen(const std::string& master, int first, int count) {
   members_.set_member(identity_.rank, self_, endpoint_.port);
 }
 
-void MasterRendezvous::open() {
+void Rendezvous::open() {
   const int first = settings_.any_port ? 0 : identity_.port + (identity_.port_taken ? 1 : 0);
   if (!listener_)
     listen(identity_.master, first, identity_.port_taken && !settings_.any_port ? next_ports : 1);
@@ -134,7 +95,8 @@ void MasterRendezvous::open() {
   master_ = endpoint_;
 }
 
-std::vector<Endpoint> MasterRendezvous::candidate_endpoints() const {
+std::vector<Endpoint> Rendezvous::candidate_endpoints() const {
+  if (settings_.local) return {{identity_.master, identity_.port}};
   std::vector<Endpoint> endpoints;
   if (uses_file()) {
     if (const auto endpoint = read_rendezvous_file(settings_.rendezvous)) endpoints.push_back(*endpoint);
@@ -158,7 +120,7 @@ DialResult Rendezvous::dial_once(const Target& target, ConnectionKind purpose) {
   return promise->get_future().get();
 }
 
-DialResult MasterRendezvous::connect_to_master() {
+DialResult Rendezvous::connect_to_master() {
   if (!uses_file()) listen(identity_.master, 0, 1);
   // With a fixed address and port, the peer must be rank 0, so a rejection is final.
   const bool is_fixed = !uses_file() && !identity_.port_taken;
@@ -199,7 +161,7 @@ DialResult MasterRendezvous::connect_to_master() {
 
 // A killed predecessor may still be considered alive, so the probe is longer if the launcher reports a
 // restart. If no job is found, all ranks start from scratch.
-bool MasterRendezvous::find_running_job() {
+bool Rendezvous::find_running_job() {
   constexpr double probe_s = 2, restart_probe_s = 5;
   if (settings_.min_ranks == 0 || (!settings_.restarted && settings_.environment("TACIT_LAUNCH")))
     return false;
@@ -207,13 +169,13 @@ bool MasterRendezvous::find_running_job() {
   return coordinator_.port > 0;
 }
 
-void MasterRendezvous::check_not_running() {
+void Rendezvous::check_not_running() {
   if (settings_.min_ranks > 0 && probe(0).port > 0)
     throw LeftBehind(evicted_prefix + ": the job was already running when it started");
 }
 
 // Returns the coordinator's address. The port is 0 if no job was found or the job is still starting.
-Endpoint MasterRendezvous::probe(double seconds) {
+Endpoint Rendezvous::probe(double seconds) {
   const double until_s = monotonic_seconds() + seconds;
   const bool listens_as_master = identity_.rank == 0 && !uses_file();
   if (listens_as_master && (listener_ || !identity_.port_taken)) {
@@ -224,8 +186,7 @@ Endpoint MasterRendezvous::probe(double seconds) {
     }
   }
   try {
-    if (!identity_.master.empty())
-      self_.address = choose_interface(settings_.interface, identity_.master, settings_.environment).address;
+    if (!identity_.master.empty()) self_.address = own_interface(identity_.master).address;
   } catch (const Error&) {  // the rendezvous reports this error later
     return {};
   }
@@ -252,7 +213,7 @@ Endpoint MasterRendezvous::probe(double seconds) {
 }
 
 // On rank 0, waits for connections from a running job or from the ranks that start with it.
-Endpoint MasterRendezvous::await_clients(double seconds) {
+Endpoint Rendezvous::await_clients(double seconds) {
   master_ = endpoint_;
   loop_.run([this] { probing_ = true; });
   members_.wait(
@@ -265,8 +226,7 @@ Endpoint MasterRendezvous::await_clients(double seconds) {
   return found;
 }
 
-void MasterRendezvous::on_client(AuthenticatedPeer& peer) {
-  const Hello& client = peer.hello;
+void Rendezvous::on_client(const Hello& client) {
   members_.update([&] {
     clients_.insert(client.rank);
     if (client.coordinator.port > 0) reported_coordinator_ = client.coordinator;
@@ -274,7 +234,7 @@ void MasterRendezvous::on_client(AuthenticatedPeer& peer) {
 }
 
 // Retries the lookup, since the reported coordinator may be out of date.
-DialResult MasterRendezvous::connect_to_coordinator() {
+DialResult Rendezvous::connect_to_coordinator() {
   const double timeout_s = std::min(5.0, settings_.start_timeout_s),
                until_s = monotonic_seconds() + timeout_s;
   std::string last_error = "no rank reported the coordinator's address";
@@ -298,7 +258,7 @@ DialResult MasterRendezvous::connect_to_coordinator() {
 // Restarted ranks probe the original address of rank 0, so a member on that host listens there, or the
 // rendezvous file is kept current. If a restarted rank 0 listens there itself, the coordinator connects to
 // it.
-void MasterRendezvous::start_advertising() {
+void Rendezvous::start_advertising() {
   const int coordinator = control_plane_.coordinator_rank();
   is_coordinator_ = coordinator == identity_.rank;
   if (uses_file() && !file_thread_.joinable())
@@ -320,7 +280,7 @@ void MasterRendezvous::start_advertising() {
 }
 
 // Rewrites the file if a partitioned rank has published itself as the coordinator.
-void MasterRendezvous::maintain_file(const std::stop_token& stop) {
+void Rendezvous::maintain_file(const std::stop_token& stop) {
   std::mutex mutex;
   std::condition_variable_any pause;
   std::unique_lock lock(mutex);

@@ -4,9 +4,11 @@
 #include <functional>
 #include <future>
 #include <memory>
+#include <set>
 #include <string>
+#include <thread>
 
-#include "backends/peer_connection.h"
+#include "backends/interface.h"
 #include "backends/tcp/connect.h"
 #include "backends/tcp/membership.h"
 #include "backends/tcp/tcp.h"
@@ -18,7 +20,8 @@ class ControlPlane;
 // Returns the delay before the next connection attempt, with a per-rank jitter.
 double backoff_s(int attempts, int rank);
 
-// Owns the listener and the dialer of a process.
+// Owns the listener and the dialer of a process. A launcher has numbered the ranks. Each first tries the
+// address of rank 0, which the launcher's variables, its gateway or a rendezvous file provide.
 class Rendezvous {
  public:
   // The other parts of the backend, which must outlive the rendezvous.
@@ -31,7 +34,8 @@ class Rendezvous {
     AcceptPolicy& policy;
   };
 
-  virtual ~Rendezvous() = default;
+  explicit Rendezvous(const Context& context);
+  ~Rendezvous();
 
   // Return this process's identity and listening address.
   [[nodiscard]] const Member& self() const { return self_; }
@@ -39,52 +43,43 @@ class Rendezvous {
   [[nodiscard]] std::string rejection_summary() const { return listener_->rejection_summary(); }
 
   // Returns true if this process must join a running job.
-  virtual bool find_running_job() = 0;
+  bool find_running_job();
   // Connects a joining rank to the coordinator of the running job.
-  virtual DialResult connect_to_coordinator() = 0;
+  DialResult connect_to_coordinator();
   // On rank 0 of a new job, starts accepting the other ranks.
-  virtual void open() = 0;
+  void open();
   // On the other ranks of a new job, connects to rank 0 with retries.
-  virtual DialResult connect_to_master() = 0;
+  DialResult connect_to_master();
   // Throws LeftBehind if the job turns out to be running, since this host may have been unreachable during
   // the first probe.
-  virtual void check_not_running() {}
-  // See Backend::exchange_status.
-  [[nodiscard]] virtual std::string exchange_status(const std::string& /*report*/) { return "{}"; }
-  // See ProcessBackend.
-  virtual std::unique_ptr<PeerConnection> connect_to_source() { return nullptr; }
-  virtual std::vector<std::unique_ptr<PeerConnection>> accept_downloads() { return {}; }
-  // Tells the other members that they no longer need this process for a quorum. Its Membership must have
-  // failed, so that it cannot continue. Each result is ready once a member has been reached or given up.
-  virtual std::vector<std::future<void>> announce_departure() { return {}; }
-  // Returns whether some members can reach each other only through this one. Call on the event loop thread.
-  [[nodiscard]] virtual bool forwards_for_members() const { return false; }
-  // Waits briefly for the connections that this process forwards, which may carry a job's last messages.
-  virtual void finish_forwarding() {}
+  void check_not_running();
 
   // Call the remaining public functions on the event loop thread.
-  [[nodiscard]] virtual Target target(int rank, double deadline_s) const {
-    return {members_.member(rank).address, members_.port(rank), rank, deadline_s};
-  }
-  void dial(const Target& target, Hello local, std::function<void(DialResult)> done) {
-    local.job_name = job_name_;
-    dialer_.dial(target, local, std::move(done));
+
+  void dial(int rank, double deadline_s, const Hello& local, std::function<void(DialResult)> done) {
+    dialer_.dial({members_.member(rank).address, members_.port(rank), rank, deadline_s}, local,
+                 std::move(done));
   }
   // Adds what the rendezvous knows to this process's handshake message.
-  virtual void complete(Hello& local) const = 0;
-  // Returns false for an authenticated client that belongs to another job.
-  [[nodiscard]] virtual bool admits(const Hello& /*client*/) { return true; }
-  // Receives each incoming connection other than a data connection, and may take its stream.
-  virtual void on_client(AuthenticatedPeer& peer) = 0;
+  void complete(Hello& local) const {
+    if (probing_ && local.coordinator.port == 0) local.purpose = ConnectionKind::probe;
+  }
+  // Receives each incoming control connection and probe.
+  void on_client(const Hello& client);
   // Start and stop keeping the running job discoverable by restarted ranks.
-  virtual void start_advertising() {}
-  virtual void stop_advertising() {}
+  void start_advertising();
+  void stop_advertising() { advertise_timer_ = nullptr, master_listener_ = nullptr; }
 
- protected:
-  explicit Rendezvous(const Context& context);
-
+ private:
   [[nodiscard]] std::unique_ptr<Listener> make_listener(const std::string& address, int first, int count);
+  [[nodiscard]] Interface own_interface(const std::string& master) const;
+  void listen(const std::string& master, int first, int count);
   DialResult dial_once(const Target& target, ConnectionKind purpose);
+  void maintain_file(const std::stop_token& stop);
+  [[nodiscard]] std::vector<Endpoint> candidate_endpoints() const;
+  [[nodiscard]] bool uses_file() const { return !settings_.rendezvous.empty(); }
+  Endpoint probe(double seconds);
+  Endpoint await_clients(double seconds);
 
   const JobSettings& settings_;
   const Identity& identity_ = settings_.identity;
@@ -96,14 +91,23 @@ class Rendezvous {
   AcceptPolicy& policy_;
   Member self_;
   Endpoint endpoint_;
+  Endpoint master_;       // the original address of rank 0
+  Endpoint coordinator_;  // the coordinator of the running job
+
   // Accessed on the event loop thread.
-  std::string job_name_;  // see Hello
   Dialer dialer_;
   std::unique_ptr<Listener> listener_;
-};
+  std::unique_ptr<Listener> master_listener_;  // takes over `master_` after rank 0 is lost
+  Timer advertise_timer_;
+  std::atomic<bool> is_coordinator_{false};
+  bool probing_ = false;  // the result of find_running_job() is still unknown
 
-// Returns the rendezvous of ranks that a launcher has numbered. Every process first tries the address of rank
-// 0, given by the master's port or a rendezvous file.
-std::unique_ptr<Rendezvous> make_master_rendezvous(const Rendezvous::Context& context);
+  // Guarded by the Membership mutex: the ranks that have connected, and the coordinator that one of them
+  // reported.
+  std::set<std::uint32_t> clients_;
+  Endpoint reported_coordinator_;
+
+  std::jthread file_thread_;  // maintains the rendezvous file, so that a stalled disk cannot block the loop
+};
 
 }  // namespace tacit::tcp

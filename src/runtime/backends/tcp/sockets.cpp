@@ -16,8 +16,6 @@
 #include <optional>
 #include <string_view>
 
-#include "backends/tcp/traffic.h"
-
 namespace tacit::tcp {
 namespace {
 
@@ -112,7 +110,11 @@ void configure_socket(int socket) {
   if (may_tune(socket)) tune_low_latency_path(socket);
 }
 
-void configure_tunnel_socket(int socket) {
+void limit_retransmissions(int socket) {
+  set(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, 130'000);
+}
+
+void configure_gateway_socket(int socket) {
   constexpr int interval_s = 10, probes = 12;
   set(socket, IPPROTO_TCP, TCP_KEEPIDLE, interval_s);
   set(socket, IPPROTO_TCP, TCP_KEEPINTVL, interval_s);
@@ -132,17 +134,6 @@ double unacknowledged_s(int socket) {
 bool all_acknowledged(int socket) {
   const auto state = read_tcp_info(socket);
   return !state || (state->tcpi_unacked == 0 && state->tcpi_notsent_bytes == 0);
-}
-
-std::size_t sent_overhead_bytes(int socket) {
-  const auto state = read_tcp_info(socket);
-  if (!state) return 0;
-  sockaddr_in6 address{};
-  socklen_t size = sizeof address;
-  getsockname(socket, reinterpret_cast<sockaddr*>(&address), &size);
-  const bool is_ipv6 = address.sin6_family == AF_INET6 && !IN6_IS_ADDR_V4MAPPED(&address.sin6_addr);
-  const bool has_timestamps = (state->tcpi_options & TCPI_OPT_TIMESTAMPS) != 0;
-  return state->tcpi_segs_out * packet_header_bytes(is_ipv6, has_timestamps) + state->tcpi_bytes_retrans;
 }
 
 }  // namespace tacit::tcp

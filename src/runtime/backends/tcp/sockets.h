@@ -22,16 +22,16 @@ void close_in_children(int socket);
 // 0.
 void configure_socket(int socket);
 
-// Further configures a connection without heartbeats. Keepalives close it after two minutes without an
+// Further configures a connection between two gateways. Keepalives close it after two minutes without an
 // answer. BBR replaces CUBIC if the kernel permits it, so that a large transfer builds no queue for small
 // messages.
-void configure_tunnel_socket(int socket);
+void configure_gateway_socket(int socket);
+
+// Also closes the connection if sent data stays unacknowledged for as long. Its peer must always read.
+void limit_retransmissions(int socket);
 
 // See Stream::unacknowledged_s().
 double unacknowledged_s(int socket);
 // See Stream::all_acknowledged().
 bool all_acknowledged(int socket);
-// Returns the bytes that a socket has sent in addition to its data: packet headers, ACKs and retransmissions.
-std::size_t sent_overhead_bytes(int socket);
-
 }  // namespace tacit::tcp

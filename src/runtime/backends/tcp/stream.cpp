@@ -20,13 +20,6 @@
 
 namespace tacit::tcp {
 
-// The streams whose traffic is counted together.
-struct StreamRegistry {
-  std::mutex mutex;  // an idle stream may be destroyed on any thread
-  std::set<const Stream*> open;
-  SentBytes closed;
-};
-
 namespace {
 
 using TlsSocket = asio::ssl::stream<asio::ip::tcp::socket>;
@@ -131,59 +124,18 @@ class PlainStream final : public SocketStream<asio::ip::tcp::socket> {
   const int handle_;
 };
 
-// An encrypted stream that counts its traffic.
-class TlsStream final : public SocketStream<TlsSocket> {
- public:
-  TlsStream(TlsSocket socket, std::shared_ptr<StreamRegistry> registry)
-      : SocketStream(std::move(socket)), registry_(std::move(registry)) {
-    const std::lock_guard lock(registry_->mutex);
-    registry_->open.insert(this);
-  }
-  ~TlsStream() override {
-    const std::lock_guard lock(registry_->mutex);
-    registry_->closed += sent_bytes();
-    registry_->open.erase(this);
-  }
-
-  void write_some(std::span<const std::span<const std::byte>> buffers, Callback done) override {
-    on_written_ = std::move(done);
-    SocketStream::write_some(buffers, [this](const std::error_code& error, std::size_t bytes) {
-      (carries_payload_ ? payload_bytes_ : control_bytes_) += bytes;
-      std::exchange(on_written_, nullptr)(error, bytes);
-    });
-  }
-  void begin_payload() override { carries_payload_ = true; }
-  void count_as_overhead(std::size_t control, std::size_t headers) override {
-    payload_bytes_ -= control + headers;
-    control_bytes_ += control;
-  }
-
-  SentBytes sent_bytes() const override {
-    const std::size_t total = BIO_number_written(SSL_get_wbio(state_->socket.native_handle())) +
-                              sent_overhead_bytes(state_->socket.lowest_layer().native_handle());
-    return {payload_bytes_, control_bytes_, total - payload_bytes_ - control_bytes_};
-  }
-
- private:
-  const std::shared_ptr<StreamRegistry> registry_;
-  Callback on_written_;
-  bool carries_payload_ = false;
-  std::size_t payload_bytes_ = 0, control_bytes_ = 0;
-};
-
 // A connection whose stream has not been created yet.
 class Opening : public std::enable_shared_from_this<Opening> {
  public:
-  Opening(asio::ssl::context& context, std::shared_ptr<StreamRegistry> registry, asio::ip::tcp::socket socket,
-          OpenCallback done)
-      : stream_(std::move(socket), context), registry_(std::move(registry)), done_(std::move(done)) {}
+  Opening(asio::ssl::context& context, asio::ip::tcp::socket socket, OpenCallback done)
+      : stream_(std::move(socket), context), done_(std::move(done)) {}
 
   // A client trusts no authority, so it rejects a server that presents a certificate instead of the key.
   void start_tls(asio::ssl::stream_base::handshake_type side) {
     if (side == asio::ssl::stream_base::client) stream_.set_verify_mode(asio::ssl::verify_peer);
     stream_.async_handshake(side, [self = shared_from_this()](const std::error_code& error) {
       if (error || !self->done_) return self->finish(nullptr, error);
-      self->finish(std::make_unique<TlsStream>(std::move(self->stream_), self->registry_), {});
+      self->finish(std::make_unique<SocketStream<TlsSocket>>(std::move(self->stream_)), {});
     });
   }
 
@@ -212,7 +164,6 @@ class Opening : public std::enable_shared_from_this<Opening> {
   }
 
   TlsSocket stream_;
-  const std::shared_ptr<StreamRegistry> registry_;
   OpenCallback done_;
   char first_byte_ = 0;
 };
@@ -272,7 +223,6 @@ struct Tls {
   Hash key;
   bool always;
   asio::ssl::context ssl{asio::ssl::context::tls};
-  std::shared_ptr<StreamRegistry> streams = std::make_shared<StreamRegistry>();
 };
 
 // OpenSSL combines the key with an ephemeral key exchange, so a leaked secret does not expose past traffic.
@@ -300,13 +250,6 @@ std::shared_ptr<Tls> make_tls(const Secret& secret, bool always) {
   return tls;
 }
 
-SentBytes sent_bytes(const Tls& tls) {
-  const std::lock_guard lock(tls.streams->mutex);
-  SentBytes total = tls.streams->closed;
-  for (const Stream* stream : tls.streams->open) total += stream->sent_bytes();
-  return total;
-}
-
 // The alert that a client receives depends on the server's version of OpenSSL.
 bool is_secret_mismatch(const std::error_code& error) {
   const int reason = ERR_GET_REASON(static_cast<unsigned long>(error.value()));
@@ -321,7 +264,7 @@ std::shared_ptr<void> open_stream(Tls* tls, asio::ip::tcp::socket socket, bool i
     done(make_plain_stream(std::move(socket)), {});
     return nullptr;
   }
-  const auto opening = std::make_shared<Opening>(tls->ssl, tls->streams, std::move(socket), std::move(done));
+  const auto opening = std::make_shared<Opening>(tls->ssl, std::move(socket), std::move(done));
   is_server ? opening->accept(allows_plaintext) : opening->start_tls(asio::ssl::stream_base::client);
   return {nullptr, [opening](void*) { opening->cancel(); }};
 }

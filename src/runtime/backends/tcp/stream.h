@@ -9,7 +9,6 @@
 #include <system_error>
 
 #include "backends/tcp/secret.h"
-#include "backends/tcp/traffic.h"
 
 namespace tacit::tcp {
 
@@ -36,12 +35,6 @@ class Stream {
   [[nodiscard]] virtual bool all_acknowledged() const { return true; }
   // Returns the descriptor, or -1 if the stream has none.
   [[nodiscard]] virtual int socket() const { return -1; }
-  // Returns the traffic so far. Only encrypted streams count it.
-  [[nodiscard]] virtual SentBytes sent_bytes() const { return {}; }
-  // Makes sent_bytes() count later writes as payload instead of control traffic.
-  virtual void begin_payload() {}
-  // Moves bytes that have been written since begin_payload() to the other two categories.
-  virtual void count_as_overhead(std::size_t /*control_bytes*/, std::size_t /*header_bytes*/) {}
   // Cancels all operations without calling their callbacks or touching their buffers. The stream stays open.
   virtual void stop() = 0;
 };
@@ -59,8 +52,6 @@ void write_all(Stream& stream, std::span<const std::byte> from, CompletionCallba
 struct Tls;
 // Unless `always` is set, connections within a host stay unencrypted.
 std::shared_ptr<Tls> make_tls(const Secret& secret, bool always);
-// Returns the traffic of all encrypted streams that have been opened with `tls`, including closed ones.
-SentBytes sent_bytes(const Tls& tls);
 // Returns whether a TLS handshake has failed because the two ends have different secrets.
 bool is_secret_mismatch(const std::error_code& error);
 

@@ -4,12 +4,12 @@
 #include <map>
 
 #include "backends/process_engine.h"
-#include "backends/replay_backend.h"
+#include "backends/tcp/channels.h"
 #include "backends/tcp/control_plane.h"
-#include "backends/tcp/sites.h"
+#include "backends/tcp/rendezvous.h"
+#include "backends/tcp/store_port.h"
 #include "backends/tcp/tcp_transport.h"
 #include "base/error.h"
-#include "base/key.h"
 #include "base/system.h"
 
 namespace tacit::tcp {
@@ -21,15 +21,16 @@ std::string empty_result(const std::vector<std::string>& /*parts*/) {
   return "";
 }
 
-DecisionLog open_decision_log(const JobSettings& settings) {
-  if (!settings.site || settings.site->decision_log.empty()) return {};
-  return {settings.site->decision_log, DecisionLog::Mode::write};
+Secret secret_of_ranks(const JobSettings& settings) {
+  return settings.local ? Secret{sha256(settings.local->roster.key), true}
+                        : secret_or_local(settings.environment);
 }
 
 // Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
 // connected before the rendezvous.
 class TcpBackend final : public ProcessBackend,
                          public PositionStore,
+                         public Job,
                          private ConnectionProvider,
                          private AcceptPolicy {
  public:
@@ -42,33 +43,8 @@ class TcpBackend final : public ProcessBackend,
   std::vector<int> joined_members() const override { return joined_ranks_; }
   long generation() const override { return generation_; }
   bool is_joining() const override { return joining_; }
-  bool connects_sites() const override { return settings_.site.has_value(); }
-  int coordinator_rank() const override { return coordinator_rank_; }
-  void defer_joins(bool defers) override;
-  bool has_deferred_joins() const override {
-    return members_.admission() == Membership::Admission::requested;
-  }
-  void await_membership_change(double seconds) override {
-    members_.wait([] { return false; }, seconds);
-    decisions().end_wait();
-  }
-  std::string exchange_status(const std::string& report) override {
-    return rendezvous_->exchange_status(report);
-  }
-  std::unique_ptr<PeerConnection> connect_to_source() override { return rendezvous_->connect_to_source(); }
-  std::vector<std::unique_ptr<PeerConnection>> accept_downloads() override {
-    return rendezvous_->accept_downloads();
-  }
-  void set_has_model(bool has_model) override { control_plane_.set_has_model(has_model); }
-  void restart_generation(const std::string& reason) override {
-    loop_.run([&] { control_plane_.restart_generation(reason); });
-    for (;;) await_membership_change(1);
-  }
   bool writes_host_files() const override;
   std::vector<Member> processes() const override;
-  std::string member_name(int member) const override {
-    return connects_sites() ? members_.describe_rank(member) : ProcessBackend::member_name(member);
-  }
   void rendezvous(const std::vector<ConfigEntry>& entries) override;
   std::string broadcast(const std::string& text) override;
   Engine& open_engine() override;
@@ -78,17 +54,23 @@ class TcpBackend final : public ProcessBackend,
     return is_elastic() && this->nodes() - nodes >= settings_.min_ranks;
   }
   void leave() override { leaving_ = true; }
-  // A site may be waiting for a quorum, without a coordinator that could act on its report.
-  void interrupt(const std::string& reason) override {
-    connects_sites() ? depart(reason) : fail(rank_, reason);
-  }
-  void publish_position(const Position& position) override {
-    active_s_ = monotonic_seconds();
-    members_.publish(position);
-  }
+  void interrupt(const std::string& reason) override { fail(rank_, reason); }
+  void publish_position(const Position& position) override { members_.publish(position); }
   Position position_of(int rank) override { return members_.last_report(rank).status.position; }
 
+  // Job.
+  void join_as_job();
+  int open_channel(int peer, const std::string& name) override;
+  Store store() override;
+  void check(double seconds) override {
+    if (members_.fails_within(seconds)) throw Error(*members_.failure(), ErrorKind::peer_lost);
+  }
+  void abort(const std::string& reason) override { report_failure(Error(reason)); }
+  void end() override { control_plane_.control()->run_round(RoundKind::finish, "", empty_result); }
+
  private:
+  void dial_channel(ConnectionKind purpose, int peer, const Hash& key,
+                    const std::function<void(std::unique_ptr<Stream>)>& done);
   void await_ranks();
   [[noreturn]] void fail_missing_ranks(Coordinator& coordinator);
   void join();
@@ -104,16 +86,8 @@ class TcpBackend final : public ProcessBackend,
   void advertise() {
     if (is_elastic()) rendezvous_->start_advertising();
   }
-  void poll_while_waiting() {
-    active_s_ = monotonic_seconds();
-    members_.note_waiting();
-    poll();
-  }
-  void log_generation();
   void check_links();
-  void leave_if_stalled();
   void report_failure(const std::exception& error);
-  void depart(const std::string& reason);
   void begin_epoch();
   void destroy_transport();
 
@@ -133,38 +107,36 @@ class TcpBackend final : public ProcessBackend,
   bool rendezvous_done_ = false, joining_ = false, leaving_ = false;
   std::vector<int> active_ranks_ = members_.generation().members;  // global ranks of the current members
   std::vector<int> joined_ranks_;
-  int coordinator_rank_ = 0;  // among the current members
   std::uint32_t epoch_ = 0, generation_ = 1;
   bool elastic_ = false;
-  std::atomic<double> active_s_{0};  // when the node's thread last took a step or waited
   // The members below are accessed on the event loop thread.
   Hello hello_;
   std::unique_ptr<TcpTransport> transport_;
   Timer link_check_timer_;
-  double unawaited_s_ = 0;                             // when no other site was waiting
   std::map<std::pair<int, int>, Timer> retry_timers_;  // by peer and stream
+  std::list<Timer> channel_timers_;
   ControlPlane control_plane_;
-  std::unique_ptr<Rendezvous> rendezvous_;
+  std::optional<Rendezvous> rendezvous_;
+  Channels channels_{loop_, rank_, std::bind_front(&TcpBackend::dial_channel, this, ConnectionKind::channel)};
+  std::optional<StorePort> store_;
   std::optional<ProcessEngine> engine_;  // used on the caller's thread
 };
 
 TcpBackend::TcpBackend(const JobSettings& settings)
-    : ProcessBackend(open_decision_log(settings)),
-      settings_(settings),
-      secret_(secret_or_local(settings.environment)),
-      members_(
-          settings.identity.rank, settings.identity.size, [this] { poll_while_waiting(); },
-          settings.site.has_value()),
+    : settings_(settings),
+      secret_(secret_of_ranks(settings)),
+      members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
-      control_plane_(loop_, members_, {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks},
-                     std::bind_front(&TcpBackend::dial_member, this)) {
+      control_plane_(
+          loop_, members_,
+          {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks, settings.describes_status},
+          std::bind_front(&TcpBackend::dial_member, this)) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.job = sha256(settings.identity.job);
   try {
     loop_.run([this] {  // so that no client is served before the rendezvous exists
-      const Rendezvous::Context context{settings_, secret_, loop_, members_, control_plane_, *this};
-      rendezvous_ = connects_sites() ? make_site_rendezvous(context) : make_master_rendezvous(context);
+      rendezvous_.emplace(Rendezvous::Context{settings_, secret_, loop_, members_, control_plane_, *this});
       hello_.pid = static_cast<std::uint64_t>(rendezvous_->self().pid);
       hello_.incarnation = rendezvous_->self().incarnation;
       hello_.host = rendezvous_->self().host;
@@ -174,13 +146,12 @@ TcpBackend::TcpBackend(const JobSettings& settings)
     loop_.stop();
     throw;
   }
-  if (joining_ && !connects_sites())  // a joining rank comes last
+  if (joining_)  // a joining rank comes last
     std::rotate(active_ranks_.begin() + rank_, active_ranks_.begin() + rank_ + 1, active_ranks_.end());
 }
 
 TcpBackend::~TcpBackend() {
   if (ControlEndpoint* const control = control_plane_.control()) control->leave();
-  rendezvous_->finish_forwarding();
   loop_.stop();
 }
 
@@ -258,15 +229,14 @@ void TcpBackend::dial_member(int global_rank, ConnectionKind purpose, std::funct
   Hello local = hello_;
   local.purpose = purpose;
   local.epoch = members_.generation().number;
-  const Target target =
-      rendezvous_->target(global_rank, std::min(settings_.heartbeat_timeout_s, dial_timeout_s));
-  rendezvous_->dial(target, local, std::move(done));
+  rendezvous_->dial(global_rank, std::min(settings_.heartbeat_timeout_s, dial_timeout_s), local,
+                    std::move(done));
 }
 
 Hello TcpBackend::hello() const {
   Hello local = hello_;
   if (is_elastic()) {
-    const int coordinator = local.coordinator_rank = control_plane_.coordinator_rank();
+    const int coordinator = control_plane_.coordinator_rank();
     local.purpose = ConnectionKind::join;
     local.epoch = members_.started_generation().number;
     local.coordinator = {members_.member(coordinator).address, members_.port(coordinator)};
@@ -285,7 +255,7 @@ bool TcpBackend::writes_host_files() const {
 }
 
 std::vector<Member> TcpBackend::processes() const {
-  if (!rendezvous_done_ || connects_sites()) return {};
+  if (!rendezvous_done_) return {};
   std::vector<Member> processes;
   for (int rank = 0; rank < size_; ++rank) processes.push_back(members_.member(rank));
   return processes;
@@ -295,8 +265,8 @@ std::string TcpBackend::broadcast(const std::string& text) {
   if (!rendezvous_done_) rendezvous({});
   if (joining_) return members_.join_response().last_broadcast;
   const auto first = [](const std::vector<std::string>& parts) { return parts.front(); };
-  std::string result = control_plane_.control()->run_round(
-      RoundKind::broadcast, current_rank() == coordinator_rank_ ? text : "", first);
+  std::string result =
+      control_plane_.control()->run_round(RoundKind::broadcast, current_rank() == 0 ? text : "", first);
   members_.set_broadcast(result);
   return result;
 }
@@ -306,43 +276,12 @@ void TcpBackend::check_links() {
   if (!transport_) return;
   const double interval_s = settings_.heartbeat_timeout_s / TcpTransport::max_stalled_checks;
   transport_->check_links(interval_s);
-  if (connects_sites()) leave_if_stalled();
   link_check_timer_ = loop_.after(interval_s, [this] { check_links(); });
-}
-
-// Drops this site if its script has kept another one waiting for too long. It gives up its vote, so that even
-// one remaining site can continue. Sites that need it for forwarding could not, so they keep waiting.
-void TcpBackend::leave_if_stalled() {
-  const double now_s = monotonic_seconds();
-  if (!members_.is_another_waiting()) unawaited_s_ = now_s;
-  if (now_s < std::max(unawaited_s_, active_s_.load()) + settings_.timeout_s) return;
-  if (members_.failure() || !members_.has_quorum() || !is_elastic() || rendezvous_->forwards_for_members())
-    return;
-  members_.record_departure(rank_);  // its own status then shows that the job does not wait for it
-  members_.fail(fmt::format("{}: it has kept the other sites waiting for {:.3g} s", evicted_prefix,
-                            settings_.timeout_s));
-  rendezvous_->announce_departure();
-  control_plane_.send_goodbye();
-}
-
-void TcpBackend::defer_joins(bool defers) {
-  if (defers != (members_.admission() != Membership::Admission::immediate))
-    loop_.run([&] { control_plane_.defer_joins(defers); });
-  await_membership_change(0);
-}
-
-// Two parts of a job may have generations with the same number, but not with the same coordinator.
-void TcpBackend::log_generation() {
-  if (decisions().mode() == DecisionLog::Mode::off) return;
-  const Member& coordinator = members_.member(active_ranks_[static_cast<std::size_t>(coordinator_rank_)]);
-  log_members(*this, static_cast<std::uint32_t>(Key(coordinator.incarnation).at(generation_).bits()));
 }
 
 // Creates the transport for a new epoch, and waits for all ranks to do the same.
 void TcpBackend::begin_epoch() {
   if (!rendezvous_done_) rendezvous({});
-  if (epoch_ == 0) log_generation();
-  active_s_ = monotonic_seconds();
   loop_.run([&] {
     hello_.epoch = ++epoch_;
     const TransportOptions options{
@@ -357,12 +296,9 @@ void TcpBackend::begin_epoch() {
 
 Engine& TcpBackend::open_engine() {
   begin_epoch();
-  decisions().write("open", "");
-  // A stalled site leaves before the others suspect their connections to it.
-  const double timeout_s = settings_.timeout_s + (connects_sites() ? 2 * settings_.heartbeat_timeout_s : 0);
-  return engine_.emplace(*transport_,
-                         RankContext{current_rank(), nodes(), timeout_s, std::chrono::steady_clock::now(),
-                                     is_elastic(), [this] { poll_while_waiting(); }, &decisions()});
+  return engine_.emplace(
+      *transport_, RankContext{current_rank(), nodes(), settings_.timeout_s, std::chrono::steady_clock::now(),
+                               is_elastic(), [this] { poll(); }});
 }
 
 // The engine lives until all ranks have finished, because its buffers may still be in transit.
@@ -377,11 +313,9 @@ void TcpBackend::close_engine() {
     const double until_s = monotonic_seconds() + settings_.heartbeat_timeout_s;
     while (!transport_->all_acknowledged() && monotonic_seconds() < until_s)
       std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    if (connects_sites()) depart("it has left the job");
   } else {
     control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
   }
-  decisions().write("close", "");
   engine_.reset();
   destroy_transport();
 }
@@ -390,27 +324,14 @@ void TcpBackend::fail_engine(std::unique_ptr<NodeState> /*program*/, const std::
   engine_.reset();
   if (rendezvous_done_ && !members_.failure()) {
     report_failure(error);
-    if (connects_sites()) depart(error.what());
   }
   destroy_transport();
-  decisions().write("failure", "");
 }
 
-// An elastic job answers with a generation in which this rank has no vote. A forwarding site must keep its
-// vote, so that the others wait for its return, and therefore reports nothing.
+// An elastic job answers with a generation in which this rank has no vote.
 void TcpBackend::report_failure(const std::exception& error) {
-  bool is_forwarding = false;
-  loop_.run([&] { is_forwarding = rendezvous_->forwards_for_members(); });
-  if (is_forwarding && is_elastic()) return;
   control_plane_.control()->fail(rank_, error.what(), epoch_, kind_for_peers(error));
   members_.fails_within(report_timeout_s);  // wait briefly for the coordinator to broadcast it
-}
-
-void TcpBackend::depart(const std::string& reason) {
-  members_.fail(reason);
-  for (const auto& delivery : rendezvous_->announce_departure())
-    delivery.wait_for(to_duration(dial_timeout_s));
-  control_plane_.send_goodbye();
 }
 
 std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
@@ -427,11 +348,6 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
   engine_.reset();
   const Generation next = members_.take_change();
   active_ranks_ = next.members;
-  if (connects_sites()) {
-    std::ranges::sort(active_ranks_, {}, [this](int rank) { return members_.member(rank).host; });
-    coordinator_rank_ =
-        static_cast<int>(std::ranges::find(active_ranks_, next.members.front()) - active_ranks_.begin());
-  }
   joining_ = false;
   joined_ranks_.clear();
   for (const RankInfo& info : next.joined) joined_ranks_.push_back(info.rank);
@@ -440,7 +356,6 @@ std::string TcpBackend::change_membership(std::unique_ptr<NodeState> program) {
   control_plane_.control()->begin_generation(next.number);
   loop_.run([this] { advertise(); });  // the rank that was listening may have failed and be restarting
   destroy_transport();
-  log_generation();
   return next.reason;
 }
 
@@ -468,9 +383,8 @@ void TcpBackend::fail(int failed_rank, const std::string& message) {
 }
 
 bool TcpBackend::accepts(const Hello& client) {
-  if (!rendezvous_->admits(client)) return false;
-  if (client.purpose > ConnectionKind::probe) return connects_sites();
-  if (client.purpose == ConnectionKind::probe && connects_sites()) return true;
+  if (client.purpose == ConnectionKind::store) return store_.has_value();
+  if (client.purpose > ConnectionKind::probe) return client.purpose == ConnectionKind::channel;
   if (client.purpose != ConnectionKind::data) return control_plane_.expects(client);
   return transport_ && client.epoch == hello_.epoch && client.config_hash == hello_.config_hash &&
          transport_->accepts_from(static_cast<int>(client.rank)) && client.index < settings_.streams;
@@ -478,9 +392,11 @@ bool TcpBackend::accepts(const Hello& client) {
 
 void TcpBackend::on_connected(AuthenticatedPeer peer) {
   const Hello& client = peer.hello;
+  if (client.purpose == ConnectionKind::channel) return channels_.accept(std::move(peer));
+  if (client.purpose == ConnectionKind::store) return store_->serve(std::move(peer.stream));
   if (client.purpose != ConnectionKind::data) {
     const bool is_control = client.purpose < ConnectionKind::probe;
-    rendezvous_->on_client(peer);
+    rendezvous_->on_client(client);
     return is_control ? control_plane_.accept(std::move(peer)) : void();
   }
   if (transport_) transport_->adopt(static_cast<int>(client.rank), client.index, std::move(peer.stream));
@@ -497,8 +413,7 @@ void TcpBackend::dial(int peer, int index) {
 void TcpBackend::try_dial(int peer, const Hello& local, double until_s, int attempt) {
   const auto is_stale = [this, epoch = local.epoch] { return !transport_ || epoch != hello_.epoch; };
   if (is_stale()) return;
-  const Target target = rendezvous_->target(peer, std::max(1.0, until_s - monotonic_seconds()));
-  rendezvous_->dial(target, local, [=, this](DialResult result) {
+  rendezvous_->dial(peer, std::max(1.0, until_s - monotonic_seconds()), local, [=, this](DialResult result) {
     if (is_stale()) return;
     if (result.stream) return transport_->adopt(peer, local.index, std::move(result.stream));
     if (result.permanent || monotonic_seconds() > until_s)
@@ -508,7 +423,53 @@ void TcpBackend::try_dial(int peer, const Hello& local, double until_s, int atte
   });
 }
 
+// The store is open before any rank leaves the rendezvous.
+void TcpBackend::join_as_job() {
+  const StorePort::Dial dial_store =
+      std::bind_front(&TcpBackend::dial_channel, this, ConnectionKind::store, 0, Hash{});
+  loop_.run([&] { store_.emplace(loop_, rank_ == 0 ? nullptr : dial_store); });
+  rendezvous({});
+}
+
+int TcpBackend::open_channel(int peer, const std::string& name) {
+  if (peer < 0 || peer >= size_ || peer == rank_)
+    tacit::fail("rank {} cannot connect to rank {}", rank_, peer);
+  int socket = -1;
+  loop_.run([&] { socket = channels_.open(peer, name); });
+  return socket;
+}
+
+Job::Store TcpBackend::store() {
+  Store result{};
+  loop_.run([&] { result = {store_->port(), store_->take_server_socket()}; });
+  return result;
+}
+
+// Retries during an outage, until the heartbeats have failed the job. Runs on the event loop thread.
+void TcpBackend::dial_channel(ConnectionKind purpose, int peer, const Hash& key,
+                              const std::function<void(std::unique_ptr<Stream>)>& done) {
+  constexpr double pause_s = 0.5;
+  if (members_.failure()) return done(nullptr);
+  Hello local = hello_;
+  local.purpose = purpose;
+  local.config_hash = key;
+  rendezvous_->dial(peer, settings_.heartbeat_timeout_s, local, [=, this](DialResult result) {
+    if (result.stream) return done(std::move(result.stream));
+    const auto timer = channel_timers_.emplace(channel_timers_.end());
+    *timer = loop_.after(pause_s, [=, this] {
+      channel_timers_.erase(timer);
+      dial_channel(purpose, peer, key, done);
+    });
+  });
+}
+
 }  // namespace
+
+std::unique_ptr<Job> join_job(const JobSettings& settings) {
+  auto job = std::make_unique<TcpBackend>(settings);
+  job->join_as_job();
+  return job;
+}
 
 std::unique_ptr<Backend> make_backend(const JobSettings& settings) {
   if (settings.identity.size == 1) return make_single_node_backend();

@@ -12,15 +12,9 @@
 
 namespace tacit::tcp {
 
-enum class Encryption : unsigned char { between_hosts, always, never };
+struct LocalNetwork;
 
-// See parse_site_settings().
-struct SiteSettings {
-  std::string name, job_name, experiment, join, advertise;
-  bool may_start = true;
-  int port = 0;
-  std::string decision_log = {};
-};
+enum class Encryption : unsigned char { between_hosts, always, never };
 
 struct JobSettings {
   Identity identity;
@@ -31,16 +25,40 @@ struct JobSettings {
   double timeout_s = 300, heartbeat_timeout_s = 10;
   double start_timeout_s = 60;  // time allowed for all ranks to connect
   int streams = 1;
-  int min_ranks = 0;                 // quorum needed to continue after a failure; 0 disables fault tolerance
-  bool restarted = false;            // this process was restarted, so the job is probably running
-  std::optional<SiteSettings> site;  // set if the members are sites instead of the ranks of one launcher
+  int min_ranks = 0;             // quorum needed to continue after a failure; 0 disables fault tolerance
+  bool restarted = false;        // this process was restarted, so the job is probably running
+  bool describes_status = true;  // see FailurePolicy
+  std::shared_ptr<const LocalNetwork> local = {};  // set if the ranks connect through gateways
   Environment environment = process_environment();
   std::shared_ptr<const std::ptrdiff_t> instance_index = {};  // index among the backends of this process
 };
 
 // Parses the arguments of `tcp(...)` and the launcher's environment.
 JobSettings parse_job_settings(Args& args);
+// Makes the ranks of `settings.identity` connect through their machines' gateways.
+void use_gateway(JobSettings& settings, const LocalNetwork& network);
+
 std::unique_ptr<Backend> make_backend(const JobSettings& settings);
+
+// A rank's membership in a job that communicates through channels instead of an Engine, as a script does. It
+// implements include/tacit/job.h, which has the contract. Thread-safe. Failures throw Error.
+class Job {
+ public:
+  struct Store {
+    int port;
+    int server_socket;
+  };
+
+  virtual ~Job() = default;
+  virtual int open_channel(int peer, const std::string& name) = 0;
+  virtual Store store() = 0;
+  virtual void check(double seconds) = 0;
+  virtual void abort(const std::string& reason) = 0;
+  virtual void end() = 0;
+};
+
+// Collective: connects the ranks.
+std::unique_ptr<Job> join_job(const JobSettings& settings);
 
 // Write and read the address of rank 0 in a rendezvous file. Writes are atomic, but the file may be left over
 // from an earlier job.

@@ -144,7 +144,6 @@ struct TcpTransport::Peer {
 };
 
 void TcpTransport::Connection::open(std::unique_ptr<Stream> stream) {
-  stream->begin_payload();
   {
     const Lock lock(transport_.mutex_);
     stream_ = std::move(stream);
@@ -204,9 +203,7 @@ void TcpTransport::Connection::start_read() {
 
 // A read that fills its buffer suggests that more data is available.
 void TcpTransport::Connection::on_read(std::size_t bytes) {
-  if (transport_.members_.is_open()) transport_.members_.note_data(transport_.global_rank(peer_));
   for (std::size_t total = bytes; bytes > 0; total += bytes) {
-    transport_.members_.count_traffic(0, bytes);
     reader_.filled(bytes);
     {
       Lock lock(transport_.mutex_);
@@ -317,10 +314,7 @@ void TcpTransport::Connection::write_rest() {
 // Requires the mutex.
 void TcpTransport::Connection::on_batch_written() {
   for (const Frame& frame : send_queue.frames()) {
-    const std::size_t control_bytes = carries_model_data(frame.channel) ? 0 : frame.length;
-    stream_->count_as_overhead(frame.scalar_count * sizeof(double) + control_bytes, header_bytes);
     if (frame.kind != FrameKind::chunk) continue;
-    transport_.members_.count_traffic(header_bytes + frame.length, 0);
     transport_.completions_.add(
         {false, peer_, frame.tag(), frame.offset, frame.offset + frame.length, frame.total});
   }
@@ -336,10 +330,7 @@ void TcpTransport::Connection::on_error(const std::error_code& error) {
       receive_queue_.describe_pending(reading_ == Reading::parsing ? 0 : reader_.partial_bytes());
   lock.unlock();
   if (known) return;
-  std::string message = "its connection was lost";
-  // Sites recover from this, so the state of the transfer does not help the user.
-  if (!transport_.members_.is_open()) message += fmt::format(" ({}): {}", error.message(), pending);
-  transport_.report_failure(peer_, message);
+  transport_.report_failure(peer_, fmt::format("its connection was lost ({}): {}", error.message(), pending));
 }
 
 TcpTransport::TcpTransport(EventLoop& loop, Membership& members, ConnectionProvider& provider,
@@ -418,17 +409,8 @@ void TcpTransport::report_failure(int peer, const std::string& message) {
   wake();
 }
 
-// A site on its own never waits, so this is its only chance to notice that it must leave.
 bool TcpTransport::membership_changed() const {
-  const std::optional<std::string> failure = members_.is_open() ? members_.failure() : std::nullopt;
-  if (failure) throw_failure(*failure, members_.failure_kind());
   return members_.has_pending_change();
-}
-
-bool TcpTransport::recovers_from_timeout(int peer) {
-  if (!members_.is_open() || options_.members.size() < 2) return false;
-  report_failure(peer >= 0 ? peer : options_.rank == 0 ? 1 : 0, "no data has arrived from it in time");
-  return true;
 }
 
 void TcpTransport::wake() {

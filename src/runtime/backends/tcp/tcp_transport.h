@@ -115,7 +115,6 @@ class TcpTransport final : public Transport {
   void receive(const ReceiveOp& op) override;
   void set_coalescing(bool enabled) override;
   bool wait(const std::atomic<int>& pending, double seconds) override;
-  bool recovers_from_timeout(int peer) override;
   void publish(const Status& status) override {
     Status translated = status;
     if (translated.peer >= 0) translated.peer = global_rank(translated.peer);

@@ -1,0 +1,60 @@
+/* The ranks of a launch, for a front end that runs several sessions and its own collectives between them, as
+ * tacit's PyTorch front end does. A program with one session needs none of this.
+ *
+ * The ranks exchange heartbeats, so that all learn of a failure. Their connections pass through the machines'
+ * gateways; see docs/concepts/membership.md. All functions but tacit_job_close are thread-safe. A negative
+ * result is a tacit_status.
+ */
+#ifndef TACIT_JOB_H
+#define TACIT_JOB_H
+
+#include "tacit/tacit.h"
+
+/* NOLINTBEGIN: this is C */
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+typedef struct tacit_job tacit_job;
+
+/* Waits until all ranks have joined, and stores the job in `*job`, or null on failure. Under `tacit launch`,
+ * the first machine's flags apply. Under torchrun, `options` takes their place: null, or a JSON object with
+ * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share" and "mbit". Collective. */
+int tacit_job_open(const char* options, tacit_job** job);
+
+/* Returns a JSON object that is valid until tacit_job_close. It has this process's "rank", a list of all
+ * "ranks" with their "machine", "host" and "site", the number of "restarts", and the options "method",
+ * "steps", "steps_per_epoch" and "share". */
+const char* tacit_job_describe(const tacit_job* job);
+
+/* Returns a new stream socket, which the caller owns, to a rank that makes the same call. It does not wait
+ * for that rank. The socket closes if the connection fails. */
+int tacit_job_connect(tacit_job* job, int peer, const char* name);
+
+/* Returns a port of 127.0.0.1 that leads to a TCP server on rank 0. Processes of other users cannot connect
+ * to either. The first call on rank 0 stores the server's listening socket, which the caller then owns; any
+ * other stores -1. */
+int tacit_job_store(tacit_job* job, int* server_socket);
+
+/* Makes a session communicate with the sessions of `count` ranks of the job, which include this one and all
+ * make the same call. Their order gives the session's ranks. Otherwise like tacit_set_network. */
+int tacit_set_job(tacit_session* session, tacit_job* job, const int* ranks, size_t count);
+
+/* Returns TACIT_ERROR_PEER_LOST as soon as any rank has failed, or TACIT_OK after `timeout_s`. */
+int tacit_job_check(tacit_job* job, double timeout_s);
+
+/* Fails the job on all ranks, unless it has failed already, and waits briefly until they know. */
+int tacit_job_abort(tacit_job* job, const char* reason);
+
+/* Waits until all ranks have finished. A rank that exits afterwards has not failed. Collective. */
+int tacit_job_end(tacit_job* job);
+
+/* Closes all connections, and frees the job, which may be null. */
+void tacit_job_close(tacit_job* job);
+
+#ifdef __cplusplus
+}
+#endif
+/* NOLINTEND */
+
+#endif

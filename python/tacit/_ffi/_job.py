@@ -1,0 +1,61 @@
+"""The Python counterpart of `tacit_job`."""
+
+import ctypes
+import json
+import socket
+from collections.abc import Mapping
+from typing import Any
+
+from .._errors import Error
+from ._native import EXCEPTIONS, library
+
+
+class Job:
+    """This process's membership in a launch; see include/tacit/job.h. Thread-safe but for `close`.
+
+    Attributes:
+        handle: The `tacit_job`, or null once it is closed.
+        description: The result of `tacit_job_describe`.
+    """
+
+    def __init__(self, options: Mapping[str, object]) -> None:
+        self.handle = ctypes.c_void_p()
+        _check(library.tacit_job_open(json.dumps(options).encode(), ctypes.byref(self.handle)))
+        self.description: dict[str, Any] = json.loads(library.tacit_job_describe(self.handle))
+
+    def connect(self, peer: int, name: str) -> socket.socket:
+        descriptor = _check(library.tacit_job_connect(self._open_handle, peer, name.encode()))
+        return socket.socket(fileno=descriptor)
+
+    def store(self) -> tuple[int, int]:
+        """Return the local port, and the descriptor of the server's listening socket or -1."""
+        server = ctypes.c_int()
+        port = _check(library.tacit_job_store(self._open_handle, ctypes.byref(server)))
+        return port, server.value
+
+    def check(self, timeout_s: float) -> None:
+        _check(library.tacit_job_check(self._open_handle, timeout_s))
+
+    def abort(self, reason: str) -> None:
+        _check(library.tacit_job_abort(self._open_handle, reason.encode(errors="replace")))
+
+    def end(self) -> None:
+        _check(library.tacit_job_end(self._open_handle))
+
+    def close(self) -> None:
+        handle = self.handle
+        self.handle = ctypes.c_void_p()
+        library.tacit_job_close(handle)
+
+    @property
+    def _open_handle(self) -> ctypes.c_void_p:
+        if not self.handle:
+            raise Error("this rank has left its job")
+        return self.handle
+
+
+def _check(result: int) -> int:
+    """Raise for a failure, but leave the exceptions of a session's callbacks to its thread."""
+    if result < 0:
+        raise EXCEPTIONS.get(result, Error)(library.tacit_last_error().decode(errors="replace"))
+    return result

@@ -1,0 +1,1 @@
+"""Follows an unmodified script, and keeps DDP within its site."""

@@ -1,0 +1,319 @@
+"""The backend that a script's process group gets if its ranks span several sites."""
+
+import datetime
+import functools
+import struct
+import types
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ..._errors import ConfigError
+from .._job._channel import Payload
+from .._job._collectives import Collectives, Combine, Usage, concatenate
+from .._job._payloads import as_tensor, pack, size_of, unpack
+
+NAME = "tacit"
+_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+_c10d: Any = torch._C._distributed_c10d  # its stubs differ between versions of PyTorch
+
+
+def _allows_python_backends() -> bool:
+    try:
+        type("Probe", (_c10d.Backend,), {})(0, 1)
+    except TypeError:
+        return False
+    return True
+
+
+# Before PyTorch 2.15, a backend in Python has to take the place of the whole process group.
+_IS_BACKEND = _allows_python_backends()
+_Base: Any = _c10d.Backend if _IS_BACKEND else _c10d.ProcessGroup
+
+
+class CrossSiteBackend(_Base):  # type: ignore[misc]
+    """Expresses PyTorch's collectives as a reduction or a concatenation in host memory.
+
+    They complete before they return, even with `async_op`.
+    """
+
+    supports_splitting = False
+    supports_coalescing = False
+
+    def __init__(
+        self,
+        collectives: Collectives,
+        usage: Usage,
+        ranks: Sequence[int],
+        timeout: datetime.timedelta,
+    ) -> None:
+        super().__init__(ranks.index(collectives.network.rank), len(ranks))
+        self._collectives = collectives
+        self._usage = usage
+        self._ranks = ranks
+        self.timeout_s = timeout.total_seconds()
+
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
+        return _finish(tensors, self._reduce("all_reduce", tensors, opts))
+
+    def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
+        result = self._reduce(f"reduce to {opts.rootRank}", tensors, opts)
+        return _finish(tensors if self.rank() == opts.rootRank else [], result)
+
+    def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
+        result = self._reduce("reduce_scatter", inputs[0], opts)
+        return _finish(outputs, result[size_of(inputs[0][: self.rank()]) :])
+
+    def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> Any:
+        return self.reduce_scatter([output], [self._split(input, output)], opts)
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
+        is_source = self.rank() == opts.rootRank
+        own = tensors if is_source else []
+        result = self._run(f"broadcast from {opts.rootRank}", tensors, own, opts)
+        return _finish(tensors, None if is_source else result)
+
+    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
+        own = inputs[0] if inputs else []
+        result = self._run(f"scatter from {opts.rootRank}", outputs, own, opts)
+        return _finish(outputs, result[self.rank() * size_of(outputs) :])
+
+    def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
+        _check_match(outputs[0][self.rank()], inputs[0])
+        return _finish(outputs[0], self._run("all_gather", outputs[0], inputs, opts))
+
+    def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> Any:
+        self._split(output, input)
+        return _finish([output], self._run("all_gather", [output], [input], opts))
+
+    def allgather_coalesced(
+        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        tensors = [tensor for of_rank in outputs for tensor in of_rank]
+        return _finish(tensors, self._run("all_gather", tensors, inputs, opts))
+
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
+        result = self._run(f"gather to {opts.rootRank}", inputs, inputs, opts)
+        return _finish(outputs[0] if outputs else [], result)
+
+    def gather_single(self, output: Tensor, input: Tensor, opts: Any) -> Any:
+        return self.gather([[output]] if self.rank() == opts.rootRank else [], [input], opts)
+
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Any:
+        """Gather all inputs, each rank's after their sizes, and keep those for this rank."""
+        header = struct.Struct(f"<{self.size()}Q")
+        own = as_tensor(bytearray(header.pack(*(one.nbytes for one in inputs))))
+        gathered = self._run("all_to_all", [], [own, *inputs], opts)
+        result = bytearray()
+        offset = 0
+        for output in outputs:
+            sizes = header.unpack_from(gathered, offset)
+            if sizes[self.rank()] != output.nbytes:
+                raise ValueError("the inputs and the outputs of all_to_all have different sizes")
+            begin = offset + header.size + sum(sizes[: self.rank()])
+            result += gathered[begin : begin + output.nbytes]
+            offset += header.size + sum(sizes)
+        return _finish(outputs, result)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        input: Tensor,
+        output_sizes: list[int],
+        input_sizes: list[int],
+        opts: Any = None,
+    ) -> Any:
+        outputs, inputs = (
+            list(whole.split_with_sizes(sizes) if sizes else whole.tensor_split(self.size()))
+            for whole, sizes in ((output.detach(), output_sizes), (input.detach(), input_sizes))
+        )
+        self.alltoall(outputs, inputs, opts)
+        return _finish([output], None)
+
+    def barrier(self, opts: Any = None) -> Any:
+        return _finish([], self._run("barrier", [], [], opts))
+
+    def monitored_barrier(self, opts: Any, wait_all_ranks: bool = False) -> None:
+        self.barrier(opts)
+
+    def all_gather_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        for output, input in zip(outputs, inputs):
+            self.all_gather_single(output, input, opts)
+        return _finish(outputs, None)
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> Any:
+        for output, input in zip(outputs, inputs):
+            self.reduce_scatter_single(output, input, opts)
+        return _finish(outputs, None)
+
+    def send(self, *_: object) -> NoReturn:
+        raise ConfigError(
+            "send and recv are not supported in a process group that spans sites. Keep pipeline "
+            "and context parallelism within each site, in a group of its own"
+        )
+
+    recv = send
+    recv_anysource = send
+    allreduce_coalesced = allreduce
+
+    def start_coalescing(self, *_: object) -> None:
+        """Do nothing, because each collective completes at once."""
+
+    def end_coalescing(self, *_: object) -> Any:
+        return _finish([], None)
+
+    def set_timeout(self, timeout: datetime.timedelta) -> None:
+        self.timeout_s = timeout.total_seconds()
+
+    @property
+    def options(self) -> Any:
+        return _c10d.Backend.Options(NAME, datetime.timedelta(seconds=self.timeout_s))
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def _split(self, whole: Tensor, part: Tensor) -> list[Tensor]:
+        parts = list(whole.reshape(-1).tensor_split(self.size()))
+        for one in parts:
+            _check_match(one, part)
+        return parts
+
+    def _reduce(self, operation: str, tensors: list[Tensor], opts: Any) -> Payload:
+        op = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
+        name = next((name for name in _REDUCTIONS if op == getattr(dist.ReduceOp, name)), None)
+        dtype = tensors[0].dtype
+        if name is None or any(one.is_sparse or one.dtype != dtype for one in tensors):
+            raise ConfigError(f"{operation} between sites needs dense tensors and a plain ReduceOp")
+
+        def combine(parts: list[Payload]) -> Payload:
+            values = (as_tensor(part).view(dtype) for part in parts)
+            return pack([functools.reduce(_REDUCTIONS[name], values)])
+
+        result = self._run(f"{operation} ({name})", tensors, tensors, opts, combine)
+        if name == "AVG":
+            result = pack([(as_tensor(result).view(dtype) / self.size()).to(dtype)])
+        return result
+
+    def _run(
+        self,
+        operation: str,
+        compared: list[Tensor],
+        own: list[Tensor],
+        opts: Any,
+        combine: Combine = concatenate,
+    ) -> Payload:
+        """Run a collective, in which all ranks must have tensors like the `compared` ones."""
+        if compared:
+            operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
+        self._usage.count(operation, size_of(compared or own))
+        timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
+        own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0
+        timeout_s = own_s if own_s > 0 else self.timeout_s
+        return self._collectives.run(operation, pack(own), combine, self._ranks, timeout_s)
+
+
+class _CrossSiteGroup(CrossSiteBackend):
+    """Adds a process group's short signatures and members, and the names in earlier releases."""
+
+    _device_types = [torch.device("cpu")]  # for objects and barriers; tensors may be anywhere
+    _name = ""
+    _store: Any = None
+
+    alltoall_base = CrossSiteBackend.all_to_all_single
+    _allgather_base = CrossSiteBackend.all_gather_single
+    _reduce_scatter_base = CrossSiteBackend.reduce_scatter_single
+    allgather_into_tensor_coalesced = CrossSiteBackend.all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = CrossSiteBackend.reduce_scatter_single_coalesced
+    _start_coalescing = CrossSiteBackend.start_coalescing
+    _end_coalescing = CrossSiteBackend.end_coalescing
+
+    def allreduce(self, tensors: Any, opts: Any = None, op: Any = None) -> Any:
+        return super().allreduce(_listed(tensors), opts if op is None else op)
+
+    def broadcast(self, tensors: Any, opts: Any = 0, root: int | None = None) -> Any:
+        return super().broadcast(_listed(tensors), _rooted(opts if root is None else root))
+
+    def reduce(self, tensors: Any, opts: Any = 0, op: Any = dist.ReduceOp.SUM) -> Any:
+        return super().reduce(_listed(tensors), _rooted(opts, op))
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        outputs = [outputs] if isinstance(inputs, Tensor) else outputs
+        return super().allgather(outputs, _listed(inputs), opts)
+
+    def get_group_store(self) -> Any:
+        return self._store
+
+    def _get_backend(self, device: torch.device) -> CrossSiteBackend:
+        return self
+
+    def getGroupName(self) -> str:
+        return self._name
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    group_name = property(getGroupName)
+
+
+class _Outputs(list[Tensor]):
+    """The result of a collective between sites."""
+
+
+def has_created(work: Any) -> bool:
+    """Return whether a `Work` comes from tacit's backend, and so has completed."""
+    try:
+        future = work.get_future()
+        return future.done() and isinstance(future.value(), _Outputs)
+    except RuntimeError:  # it has no future, or has failed
+        return False
+
+
+def create_backend(
+    collectives: Collectives, usage: Usage, options: Any, _: object
+) -> CrossSiteBackend:
+    """Implement the extended API of `Backend.register_backend`."""
+    ranks = options.global_ranks_in_group or list(range(options.group_size))
+    if _IS_BACKEND:
+        return CrossSiteBackend(collectives, usage, ranks, options.timeout)
+    group = _CrossSiteGroup(collectives, usage, ranks, options.timeout)
+    group._store = options.store
+    return group
+
+
+def _listed(tensors: list[Tensor] | Tensor) -> list[Tensor]:
+    return [tensors] if isinstance(tensors, Tensor) else tensors
+
+
+def _rooted(opts: Any, op: Any = None) -> Any:
+    """Return a collective's options, for which the caller may have passed only the root."""
+    return types.SimpleNamespace(rootRank=opts, reduceOp=op) if isinstance(opts, int) else opts
+
+
+def _check_match(one: Tensor, other: Tensor) -> None:
+    if (one.dtype, one.numel()) != (other.dtype, other.numel()):
+        raise ValueError("the input and the output of a collective have different types or sizes")
+
+
+def _finish(outputs: list[Tensor], result: Payload | None) -> Any:
+    """Store the result, if any, and return a completed `Work`."""
+    if result is not None:
+        unpack(result, outputs)
+    future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
+    future.set_result(_Outputs(outputs))
+    return _c10d._create_work_from_future(future)

@@ -1,0 +1,402 @@
+"""Every point at which tacit intercepts PyTorch for an unmodified script.
+
+PyTorch has a public hook only for optimizer steps, so other functions are wrapped.
+"""
+
+import contextlib
+import dataclasses
+import datetime
+import functools
+import importlib
+import inspect
+import os
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NoReturn, Protocol, cast
+
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from ..._errors import ConfigError
+from .._replica._masters import optimized_parameters
+from . import _group
+from ._startup import sitecustomize as children
+from ._training import Training
+
+_c10d: Any = dist.distributed_c10d
+_uncompiled: Any = torch.compiler.disable
+_Function = Callable[..., Any]
+
+
+class StepObserver(Protocol):
+    def before_backward(self) -> None: ...
+    def after_backward(self, loss: torch.Tensor | None) -> None: ...
+    def after_step(self, optimizer: Optimizer) -> None: ...
+
+
+def install(training: Training) -> None:
+    """Intercept PyTorch for the rest of the process."""
+    Training.current = training
+    _route_process_groups(training)
+    _confine_ddp(training)
+    _follow_timeouts(training)
+    _refuse_exec()
+    _confine_fsdp(training)
+    _save_first_site()
+    _follow_optimizers(training)
+    observe_steps(training)
+
+
+def observe_steps(observer: StepObserver) -> None:
+    """Report each outermost backward pass with its unscaled loss, and each optimizer step."""
+    depth = 0  # activation checkpointing may nest passes
+    scale: Any = None
+
+    @_wraps(torch.amp.GradScaler, "scale")
+    def _(original: _Function, scaler: Any, outputs: Any) -> Any:
+        nonlocal scale
+        result = original(scaler, outputs)
+        scale = scaler._scale if scaler.is_enabled() else None
+        return result
+
+    @_wraps(torch.autograd, "backward")
+    def _(original: _Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        nonlocal depth, scale
+        if depth == 0:
+            observer.before_backward()
+        depth += 1
+        try:
+            original(tensors, *args, **kwargs)
+        finally:
+            depth -= 1
+        if depth > 0:
+            return
+        loss = None
+        if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
+            loss = tensors.detach() if scale is None else tensors.detach() / scale
+        scale = None
+        observer.after_backward(loss)
+
+    register_optimizer_step_post_hook(_uncompiled(lambda one, *_: observer.after_step(one)))
+
+
+def observe_skipped_steps(observer: StepObserver) -> None:
+    """Also report the steps that GradScaler skips. Its other steps are then reported twice."""
+
+    @_wraps(torch.amp.GradScaler, "step")
+    def _(original: _Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = original(scaler, optimizer, *args, **kwargs)
+        observer.after_step(optimizer)
+        return result
+
+
+def _route_process_groups(training: Training) -> None:
+    """Give a group that spans sites tacit's backend, under the name of the requested one."""
+    network = training.collectives.network
+    create = functools.partial(_group.create_backend, training.collectives, training.usage)
+    dist.Backend.register_backend(_group.NAME, create, extended_api=True, devices=["cpu"])
+
+    @_wraps(_c10d, "_new_process_group_helper")
+    def _(original: _Function, *args: Any, **kwargs: Any) -> Any:
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        ranks = arguments["global_ranks_in_group"]
+        if not ranks:
+            ranks = list(range(network.size))
+            training.collectives.timeout_s = arguments["timeout"].total_seconds()
+            training.has_begun = True
+            children.allow_process_groups()
+            if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
+                raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
+        requested = _c10d.BackendConfig(arguments["backend"])
+        device = arguments.get("device_id")
+        if device and device.type not in requested.get_device_backend_map():
+            device = arguments["device_id"] = None  # as for tacit's Gloo groups, beside an XPU
+        if network.rank not in ranks or not _spans_sites(training, ranks):
+            return original(**arguments)
+        if ranks != sorted(ranks):
+            raise ConfigError("the ranks of a process group that spans sites must be sorted")
+        types = dict.fromkeys(["cpu", *requested.get_device_backend_map()])
+        backend = ",".join(f"{one}:{_group.NAME}" for one in types)
+        with _without_debug_wrapper():
+            group, store = original(**arguments | {"backend": dist.Backend(backend)})
+        _c10d._world.pg_map[group] = arguments["backend"], store
+        _c10d._world.pg_backend_config[group] = str(requested)
+        if device:
+            group.bound_device_id = device  # the groups within a site inherit it
+        return group, store
+
+    @_wraps(cast(Any, dist).Work, "wait")
+    def _(original: _Function, work: Any, *args: Any, **kwargs: Any) -> Any:
+        """Drop a needless timeout, which the `Work` of tacit's backend would reject."""
+        if (args or kwargs) and _group.has_created(work):
+            return original(work)
+        return original(work, *args, **kwargs)
+
+    @_wraps(cast(Any, dist).Work, "is_completed")
+    def _(original: _Function, work: Any) -> bool:
+        """PyTorch 2.15 does not ask a backend in Python."""
+        return original(work) or _group.has_created(work)
+
+    def split_group(original: _Function, *args: Any, **kwargs: Any) -> Any:
+        """Create new groups instead, because only some of them may need tacit's backend."""
+        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        parent: Any = arguments.get("parent_pg") or dist.group.WORLD
+        if not _is_cross_site(training, parent):
+            return original(**arguments)
+        own = dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.15.dev0" else None
+        for members in arguments["split_ranks"]:
+            ranks = [dist.get_global_rank(parent, member) for member in members]
+            group = dist.new_group(
+                ranks,
+                timeout=arguments.get("timeout"),
+                backend=arguments.get("backend") or dist.get_backend(parent),
+                pg_options=arguments.get("pg_options"),
+                use_local_synchronization=parent.size() < network.size,
+                group_desc=arguments.get("group_desc"),
+            )
+            if network.rank in ranks:
+                own = group
+        return own
+
+    for module in (dist, _c10d, torch.distributed.device_mesh):
+        if hasattr(module, "split_group"):
+            _wraps(module, "split_group")(split_group)
+
+
+@contextlib.contextmanager
+def _without_debug_wrapper() -> Iterator[None]:
+    """Leave out the checks of TORCH_DISTRIBUTED_DEBUG=DETAIL, whose Gloo cannot span sites.
+
+    tacit's backend always compares the ranks' calls.
+    """
+    levels: Any = dist  # its stubs lack these names
+    level = levels.get_debug_level()
+    levels.set_debug_level(levels.DebugLevel.OFF)
+    try:
+        yield
+    finally:
+        levels.set_debug_level(level)
+
+
+def _confine_ddp(training: Training) -> None:
+    """Let DDP average gradients and broadcast buffers only within the site."""
+
+    @_wraps(torch.nn.parallel.distributed, "_get_default_group")  # copies of a wrapper use it too
+    def _(original: _Function) -> Any:
+        return training.ranks.device_group
+
+    @_wraps(DistributedDataParallel, "__init__")
+    def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> None:
+        arguments = inspect.signature(original).bind(wrapper, *args, **kwargs).arguments
+        mesh = arguments.get("device_mesh")
+        group = arguments.get("process_group") if mesh is None else mesh.get_group()
+        if group is not None and not _is_cross_site(training, group):
+            original(**arguments)
+            return
+        if dist.get_world_size(group) != dist.get_world_size():
+            raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
+        training.group = group
+        training.collectives.timeout_s = _backend_of(group).timeout_s
+        original(**arguments | {"process_group": None, "device_mesh": None})
+        training.add_wrapper(wrapper)
+
+    @_wraps(DistributedDataParallel, "__setstate__")
+    def _(original: _Function, wrapper: Any, state: Any) -> None:
+        original(wrapper, state)
+        training.add_copy(wrapper)
+
+    @_wraps(cast(Any, dist).Reducer, "prepare_for_backward")
+    def _(original: _Function, reducer: object, outputs: object) -> None:
+        original(reducer, outputs)
+        training.arm(reducer)
+
+    @_wraps(DistributedDataParallel, "register_comm_hook")
+    def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
+        if state is None or _is_cross_site(training, state):
+            state = wrapper.process_group
+        elif hasattr(state, "process_group"):
+            state.process_group = wrapper.process_group
+        original(wrapper, state, hook)
+
+    @_wraps(DistributedDataParallel, "join_hook")
+    def _(original: _Function, wrapper: Any, **kwargs: Any) -> Any:
+        hook = original(wrapper, **kwargs)
+        if wrapper.process_group is training.ranks.device_group:
+            hook.main_hook = _refuse_uneven_inputs  # on a rank that has run out of data
+        return hook
+
+
+def _follow_timeouts(training: Training) -> None:
+    """Apply a new timeout of DDP's group to all that replaces its all-reduce."""
+
+    def set_timeout(original: _Function, timeout: datetime.timedelta, group: Any = None) -> None:
+        world = dist.group.WORLD
+        if not _is_cross_site(training, group or world):
+            original(timeout, group)
+            return
+        _backend_of(group).set_timeout(timeout)
+        if (group or world) is (training.group or world):
+            training.collectives.timeout_s = timeout.total_seconds()
+            for own in training.site_groups():
+                original(timeout, own)
+
+    for module, name in ((dist, "set_timeout"), (_c10d, "set_timeout"), (_c10d, "_set_pg_timeout")):
+        if hasattr(module, name):
+            _wraps(module, name)(set_timeout)
+
+
+def _refuse_exec() -> None:
+    """Keep the script from replacing this process, as with torchrun. The others call these two."""
+    rank_pid = os.getpid()
+
+    def execute(original: _Function, *args: Any, **kwargs: Any) -> None:
+        if os.getpid() == rank_pid:
+            raise ConfigError(children.REFUSAL)
+        original(*args, **kwargs)
+
+    for name in ("execv", "execve"):
+        _wraps(os, name)(execute)
+
+
+def _confine_fsdp(training: Training) -> None:
+    """Let `fully_shard` replicate only within the site, and refuse to shard across sites."""
+    sites = training.collectives.network.sites
+
+    @functools.cache
+    def site_mesh(mesh: Any) -> Any:
+        if mesh.ndim != 2 or any(_spans_sites(training, row) for row in mesh.mesh.tolist()):
+            _refuse_sharding("fully_shard")
+        if mesh.mesh.flatten().tolist() != sum(sites, []) or len(set(map(len, sites))) > 1:
+            raise ConfigError("fully_shard needs equal sites, and a mesh of all ranks in order")
+        names = mesh.mesh_dim_names
+        if mesh.size(0) == len(sites):
+            return mesh[names[1]]
+        ranks = mesh.mesh.view(len(sites), -1, mesh.size(1))
+        return DeviceMesh(mesh.device_type, ranks, mesh_dim_names=("site", *names))[names]
+
+    def fully_shard(original: _Function, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
+        if mesh is None:
+            _refuse_sharding("fully_shard")
+        if not _spans_sites(training, mesh.mesh.flatten().tolist()):
+            return original(module, mesh=mesh, **kwargs)
+        result = original(module, mesh=site_mesh(mesh), **kwargs)
+        for one in module if isinstance(module, list) else [module]:
+            training.add_sharded(one)
+        return result
+
+    for name in ("torch.distributed._composable.fsdp", "torch.distributed.fsdp"):
+        with contextlib.suppress(ImportError, AttributeError):  # it has moved between versions
+            _wraps(importlib.import_module(name), "fully_shard")(fully_shard)
+
+    @_wraps(FullyShardedDataParallel, "__init__")
+    def _(*args: Any, **kwargs: Any) -> None:
+        _refuse_sharding("FullyShardedDataParallel")
+
+
+def _save_first_site() -> None:
+    """Keep a distributed checkpoint from mixing the sites' tensors, which it assumes are equal."""
+
+    @_wraps(DefaultSavePlanner, "create_global_plan")
+    def _(original: _Function, planner: Any, all_plans: list[Any]) -> Any:
+        writers: dict[object, int] = {}
+        plans = []
+        for rank, plan in enumerate(all_plans):
+            items = [item for item in plan.items if writers.setdefault(item.index, rank) == rank]
+            plans.append(dataclasses.replace(plan, items=items))
+        return original(planner, plans)
+
+
+def _follow_optimizers(training: Training) -> None:
+    """Keep the sites' steps and learning rates equal, although their gradients differ."""
+
+    @_wraps(Optimizer, "__init__")
+    def _(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+            _refuse_sharding("ZeroRedundancyOptimizer")
+        original(optimizer, *args, **kwargs)
+        training.add_optimizer(optimizer)
+
+    @_wraps(torch.amp.GradScaler, "_maybe_opt_step")
+    def _(
+        original: _Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values()):
+            with _without_gradients(optimizer):
+                return optimizer.step(*args, **kwargs)
+        return original(scaler, optimizer, state, *args, **kwargs)
+
+    @_wraps(ReduceLROnPlateau, "step")
+    def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
+        if training.synchronizes(scheduler.optimizer):
+            metrics = training.collectives.gather("ReduceLROnPlateau.step", float(metrics))[0]
+        original(scheduler, metrics, *args, **kwargs)
+
+    @_wraps(torch.nn.Module, "load_state_dict")
+    def _(original: _Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
+        training.before_load(module)
+        return original(module, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def _without_gradients(optimizer: Optimizer) -> Iterator[None]:
+    """Hide an optimizer's gradients, and restore them unless the block raises."""
+    gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
+    for parameter in gradients:
+        parameter.grad = None
+    yield
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
+
+
+def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
+    """Replace a function with the decorated one, whose first argument is the original."""
+    original = getattr(owner, name)
+
+    def replace(replacement: _Function) -> None:
+        @functools.wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return replacement(original, *args, **kwargs)
+
+        # PyTorch 2.6 would follow this attribute of an earlier wrapper, and bypass the new one.
+        vars(wrapper).pop("_torchdynamo_orig_callable", None)
+        setattr(owner, name, _uncompiled(wrapper))
+
+    return replace
+
+
+def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
+    return len(set(map(training.collectives.network.site_of, ranks))) > 1
+
+
+def _backend_of(group: Any) -> _group.CrossSiteBackend:
+    """Return the backend of a group that spans sites. None is the default group."""
+    spanning: Any = group or dist.group.WORLD
+    return cast(_group.CrossSiteBackend, spanning._get_backend(torch.device("cpu")))
+
+
+def _is_cross_site(training: Training, group: object) -> bool:
+    return isinstance(group, dist.ProcessGroup) and _spans_sites(
+        training, dist.get_process_group_ranks(group)
+    )
+
+
+def _refuse_uneven_inputs() -> NoReturn:
+    raise ConfigError(
+        "join() is not supported with uneven inputs. Give all ranks the same number of steps, as "
+        "DistributedSampler does"
+    )
+
+
+def _refuse_sharding(name: str) -> NoReturn:
+    raise ConfigError(
+        f"this use of {name} is not supported, because sharding across sites would send the whole "
+        "model between them in every step. "
+        "Use DistributedDataParallel with a plain optimizer, or fully_shard with a two-dimensional "
+        "mesh that replicates across the sites and shards within each"
+    )

@@ -1,0 +1,436 @@
+"""Follows a script's models and optimizers, and gives each optimizer's parameters a `Part`."""
+
+import contextlib
+import gc
+import time
+import weakref
+from collections.abc import Iterable, Iterator
+from typing import Any, ClassVar
+
+import torch
+import torch.distributed as dist
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
+
+from ..._errors import ConfigError, inform, warn
+from .._job._collectives import Collectives, Usage
+from .._job._copies import copy_weights
+from .._replica import _shards
+from .._replica._checksums import checksum
+from .._replica._masters import optimized_parameters
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from .._sync._comparison import are_close, learning_rates
+from .._sync._part import UNSEEN_BACKWARD, Part, Stage
+from .._sync._statistics import averaged_statistics
+from ._startup import sitecustomize as children
+
+_MAX_PARTS = 16
+_MAX_PASSES_PER_STEP = 256
+_SHARE_HINT = (
+    "The machines share no files, so pass --share with the checkpoint's file or directory, which "
+    "copies it from the first machine"
+)
+_NOT_ATTACHED = (
+    "no optimizer gets gradients through DistributedDataParallel or fully_shard across all ranks, "
+    "so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate "
+    "needs ACCELERATE_USE_CPU=1. DeepSpeed and a hand-written all-reduce are not supported"
+)
+
+
+class _Model:
+    """The gradients that PyTorch would have averaged over all ranks for one module."""
+
+    def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
+        self._wrapper = None if wrapper is None else weakref.ref(wrapper)
+        self._versions: list[object] = []
+        self._is_armed = False  # DDP will average the next gradients
+        self.parameters = {id(p): p for p in parameters if p.requires_grad}
+        self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
+        self.passes = 0  # backward passes that have computed gradients
+        self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._wrapper is not None and self._wrapper() is None
+
+    def arm(self, reducer: object) -> None:
+        if self._wrapper is not None and getattr(self._wrapper(), "reducer", None) is reducer:
+            self._is_armed = True
+
+    def before_backward(self) -> None:
+        self._versions = self._gradient_versions()
+
+    def after_backward(self, module: Module) -> bool:
+        """Return whether the module has new gradients."""
+        if not self.parameters:  # FSDP replaces them until its first pass
+            _shards.reshard(module)
+            self.parameters = {id(p): p for p in module.parameters()}
+        if self.is_abandoned or self._gradient_versions() == self._versions:
+            return False
+        self.is_reduced = self._is_armed or self._wrapper is None
+        self._is_armed = False
+        self.passes += 1
+        return True
+
+    def has_unseen_gradients(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer has gradients, although no backward pass has been seen."""
+        if self.passes or self.is_abandoned or not self.parameters:
+            return False
+        gradients = (p.grad for p in optimized_parameters(optimizer) if id(p) in self.parameters)
+        return any(one.to_dense().any() for one in gradients if one is not None)
+
+    def _gradient_versions(self) -> list[object]:
+        gradients = (p.grad for p in self.parameters.values())
+        return [(id(one), _shards.local(one)._version) for one in gradients if one is not None]
+
+
+class Training:
+    """Receives the script's events from `_patches`.
+
+    Attributes:
+        current: The instance that follows this process's script, if any.
+        argument_differences: By rank, a possible cause if it resumes differently than rank 0.
+        group: The process group that the script has last passed to DDP, or None for the default.
+        has_begun: Whether the script has called `init_process_group`.
+    """
+
+    current: ClassVar["Training | None"] = None
+
+    def __init__(self, collectives: Collectives) -> None:
+        self.collectives = collectives
+        self.usage = Usage(warns=collectives.network.rank == 0)
+        self.argument_differences: dict[int, str] = {}
+        self.group: Any = None
+        self.has_begun = False
+        self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
+        self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
+        self._optimizers: list[weakref.ref[Optimizer]] = []
+        self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._parts: list[Part] = []
+        self._unattached_steps = 0
+        self._backward_passes = 0
+        self._loads = 0
+        self._is_averaged = False
+        self._step_begin_s = time.monotonic()
+        self._first_step = 0.0, 0.0  # the time and the waits, at its end
+        self._last_step = self._first_step
+
+    @property
+    def ranks(self) -> Ranks:
+        """Those of this site. The first use after `init_process_group` is collective."""
+        world = dist.distributed_c10d._get_default_group()
+        if world not in self._ranks:
+            self._ranks[world] = Ranks(self.collectives.network.sites, self.collectives.timeout_s)
+        return self._ranks[world]
+
+    def site_groups(self) -> list[Any]:
+        """Return the process groups of `ranks`, if they exist yet."""
+        ranks = self._ranks.get(dist.distributed_c10d._get_default_group())
+        return list(filter(None, (ranks.group, ranks.device_group))) if ranks else []
+
+    def add_wrapper(self, wrapper: Any) -> None:
+        """Complete the initial broadcast of a DistributedDataParallel that spans only its site."""
+        module = wrapper.module
+        parameters, buffers = (
+            [tensor for name, tensor in named if name not in wrapper.parameters_to_ignore]
+            for named in (module.named_parameters(), module.named_buffers())
+        )
+        self._close(self._parts_of(parameters))
+        self._close_abandoned()
+        differed = copy_weights(
+            self.collectives, parameters + (buffers if _syncs_buffers(wrapper) else [])
+        )
+        if differed and not self._parts:
+            self._check_loads()
+        self._add_model(module, _Model(wrapper, parameters))
+
+    def add_copy(self, wrapper: Any) -> None:
+        """Add a copy of a wrapper. Any rank may call this alone, as for a moving average."""
+        self._add_model(wrapper.module, _Model(wrapper, wrapper.parameters()))
+
+    def add_sharded(self, module: Module) -> None:
+        """Add a module that is sharded within its site, in place of its submodules."""
+        for child in module.modules():
+            self._models.pop(child, None)
+        self._add_model(module, _Model())
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        self._optimizers = [one for one in self._optimizers if one() is not None]
+        self._optimizers.append(weakref.ref(optimizer))
+        is_galore = any("update_proj_gap" in group for group in optimizer.param_groups)
+        if is_galore and self.collectives.network.rank == 0:
+            warn(
+                "unless the method averages gradients, GaLore computes its projections from each "
+                "site's own, and the loss may end well above DDP's. Compare them with `tacit trial`"
+            )
+
+    def arm(self, reducer: object) -> None:
+        """Note that a reducer of DDP expects a backward pass."""
+        for model in self._models.values():
+            model.arm(reducer)
+
+    def before_backward(self) -> None:
+        if (
+            self._models
+            and torch.cuda.is_initialized()
+            and torch.cuda.is_current_stream_capturing()
+        ):
+            raise ConfigError(
+                "tacit would not see the replays of a CUDA graph that has a backward pass. Use "
+                'torch.compile(mode="reduce-overhead") instead, or turn the graphs off'
+            )
+        for model in self._models.values():
+            model.before_backward()
+
+    def after_backward(self, loss: torch.Tensor | None) -> None:
+        self._backward_passes += 1
+        models = [one for module, one in self._models.items() if one.after_backward(module)]
+        if models and self._is_averaged:
+            raise ConfigError("the script must not train within averaged_model()")
+        computed = {key for model in models for key in model.parameters}
+        reduced = {key for model in models if model.is_reduced for key in model.parameters}
+        self._close([part for part in self._parts if part.ids & reduced and part.was_replaced()])
+        for reference in reversed(self._optimizers):  # the newest one is most likely in use
+            if (optimizer := reference()) is not None:
+                self._attach(optimizer, reduced)
+        for part in self._parts:
+            if part.ids & computed:
+                part.after_backward(loss, is_reduced=bool(part.ids & reduced))
+        for model in models:
+            if model.passes.bit_count() == 1:  # 1, 2, 4, ...
+                self._check_unattached(model)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        if self._backward_passes and not (self._parts or self.usage.step):
+            self._unattached_steps += 1
+            if not self._models or self._unattached_steps > _MAX_PARTS:
+                raise ConfigError(f"the script has begun to train, but {_NOT_ATTACHED}")
+        if any(model.has_unseen_gradients(optimizer) for model in self._models.values()):
+            raise ConfigError(UNSEEN_BACKWARD)
+        for part in self._parts_of(optimized_parameters(optimizer)):
+            if part.stage == Stage.IDLE:
+                part.after_idle_step(is_wrapped=part in self._wrapped_parts())
+                continue
+            self._compare_options(optimizer)  # it may replace the part's first optimizer
+            part.after_step(optimizer)
+            self._step_begin_s = time.monotonic()
+            if part is self._parts[0]:
+                self._count_step()
+
+    def synchronizes(self, optimizer: Optimizer) -> bool:
+        return bool(self._parts_of(optimized_parameters(optimizer)))
+
+    def has_own_gradients(self, optimizer: Optimizer) -> bool:
+        """Return whether other sites may take a step that an overflow would skip on this one."""
+        parts = self._parts_of(optimized_parameters(optimizer))
+        return any(part.stage in (Stage.COMPUTED, Stage.BEGUN) for part in parts)
+
+    def before_load(self, module: Module) -> None:
+        self._loads += 1
+        for model in self._models.values():
+            model.unattached = {}
+        for part in self._parts_of(module.parameters()):
+            part.before_load()
+
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Implement `averaged_model`."""
+        if self._is_averaged:
+            yield
+            return
+        self.collectives.run("averaged_model()")
+        with contextlib.ExitStack() as stack:
+            for part in self._parts:
+                stack.enter_context(part.averaged())
+            stack.enter_context(averaged_statistics(self.collectives, list(self._models)))
+            self._is_averaged = True
+            try:
+                yield
+            finally:
+                self._is_averaged = False
+
+    def finish(self) -> None:
+        """Wait until all ranks have reached the end of the script."""
+        self.collectives.timeout_s = float("inf")
+        self.collectives.run("the end of the script")
+        if self._backward_passes and not (self._parts or self.usage.step):
+            raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
+        distances = [part.finish() for part in self._parts]
+        network = self.collectives.network
+        if network.rank == network.sites[network.site][0]:
+            self._summarize(max(distances, default=0))
+        self.close()
+
+    def close(self) -> None:
+        while self._parts:
+            self._parts.pop().close()
+
+    def _add_model(self, module: Module, model: _Model) -> None:
+        self._models[module] = model
+        self._step_begin_s = time.monotonic()
+        _shards.uncopied(module.register_state_dict_pre_hook(self._before_save))
+        layers = (one for one in module.modules() if isinstance(one, torch.nn.SyncBatchNorm))
+        if self.collectives.network.rank == 0 and any(one.process_group is None for one in layers):
+            warn(
+                "each SyncBatchNorm layer waits for the other sites twice per step. Use BatchNorm, "
+                "or pass convert_sync_batchnorm a group from torch.distributed.new_subgroups()"
+            )
+
+    def _before_save(self, module: Module, *_: object) -> None:
+        if self._is_averaged:
+            return
+        for part in self._parts_of(module.parameters()):
+            part.before_save()
+
+    def _parts_of(self, parameters: Iterable[torch.Tensor]) -> list[Part]:
+        ids = set(map(id, parameters))
+        return [part for part in self._parts if part.ids & ids]
+
+    def _wrapped_parts(self) -> list[Part]:
+        models = [model for model in self._models.values() if not model.is_abandoned]
+        return self._parts_of(p for model in models for p in model.parameters.values())
+
+    def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
+        """Create a part for an optimizer's parameters that have none, once some have gradients."""
+        ids = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
+        ids = ids.difference(*(part.ids for part in self._parts))
+        if not ids & reduced:
+            return
+        if len(self._parts) == _MAX_PARTS:
+            raise ConfigError(
+                f"at most {_MAX_PARTS} optimizers are supported; use parameter groups"
+            )
+        step_s = time.monotonic() - self._step_begin_s
+        children.allow_training()
+        models = {key: one for key, one in self._models.items() if ids & one.parameters.keys()}
+        ids &= {key for model in models.values() for key in model.parameters}
+        replica = Replica(list(models), optimizer, ids)
+        if not self.usage.step:
+            self._check_resumed_state(optimizer)
+        self._compare_options(optimizer)
+        if copy_weights(self.collectives, list(replica.weights().values())):
+            replica.masters.copy_to_parameters()
+            if not self.usage.step:
+                self._check_loads()
+        self._parts.append(Part(replica, self.ranks, self.collectives, step_s))
+        self._step_begin_s = time.monotonic() - step_s
+        self.usage.parameters += sum(p.numel() for p in replica.parameters.values())
+
+    def _close(self, parts: list[Part]) -> None:
+        for part in parts:
+            self.collectives.run("the first step after load_state_dict or a new wrapper")
+            self._parts.remove(part)
+            part.close()
+
+    def _close_abandoned(self) -> None:
+        """Free the state of models that the script has dropped, as in cross-validation."""
+        if self._parts:
+            gc.collect()
+            used = self._wrapped_parts()
+            votes = self.collectives.gather("a new model", [one in used for one in self._parts])
+            self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
+
+    def _check_resumed_state(self, optimizer: Optimizer) -> None:
+        states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
+        steps = max((int(state.get("step", 1)) for state in states), default=0)
+        lrs = learning_rates(optimizer)
+        network = self.collectives.network
+        reports = self.collectives.gather("the first step", [steps, lrs])
+        first_steps, first_lrs = reports[0]
+        for rank, (steps, lrs) in enumerate(reports):
+            difference = self.argument_differences.get(rank)
+            cause = f"{_SHARE_HINT}. Also, {difference}" if difference else _SHARE_HINT
+            if steps != first_steps:
+                raise ConfigError(
+                    f"{network.name(0)} and {network.name(rank)} resume from different states of "
+                    f"the optimizer. {cause}"
+                )
+            if not are_close(lrs, first_lrs):
+                raise ConfigError(
+                    f"{network.name(0)} starts with the learning rates {first_lrs}, but "
+                    f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
+                    f"resume from the same state{f'; {difference}' if difference else ''}. "
+                    f"If they resume: {_SHARE_HINT}"
+                )
+
+    def _compare_options(self, optimizer: Optimizer) -> None:
+        """Compare them only once, because a scheduler that changes them may lag on some sites."""
+        if optimizer in self._compared:
+            return
+        self._compared.add(optimizer)
+        network = self.collectives.network
+        reports = self.collectives.gather("an optimizer's first step", _options_of(optimizer))
+        for rank, options in enumerate(reports):
+            for key, first in reports[0].items():
+                if not are_close(options[key], first):
+                    raise ConfigError(
+                        f"the optimizer's {key} is {first} on {network.name(0)}, but "
+                        f"{options[key]} on {network.name(rank)}. They need the same arguments"
+                    )
+
+    def _check_loads(self) -> None:
+        """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
+        if self._loads and self.ranks.rank == 0:
+            warn(
+                "the weights that this site has loaded differ from another site's, so all continue "
+                "from rank 0's. That suits a new run, unless they resume at different steps. "
+                f"{_SHARE_HINT}"
+            )
+
+    def _check_unattached(self, model: _Model) -> None:
+        """Raise ConfigError if parameters change that no optimizer holds, or ever steps."""
+        is_early = model.passes < _MAX_PASSES_PER_STEP
+        attached = {key for part in self._parts if part.steps or is_early for key in part.ids}
+        before = model.unattached
+        model.unattached = {
+            key: checksum(_shards.local(p))
+            for key, p in model.parameters.items()
+            if model.is_reduced and p.grad is not None and key not in attached
+        }
+        if any(before.get(key, value) != value for key, value in model.unattached.items()):
+            raise ConfigError(
+                "the script changes parameters without passing them to a torch.optim.Optimizer "
+                "and calling its step(), so tacit cannot synchronize them. If the optimizer has "
+                "float32 copies of them, use autocast instead"
+            )
+
+    def _count_step(self) -> None:
+        self.usage.step += 1
+        self._last_step = time.monotonic(), self.collectives.waited_s
+        if self.usage.step == 1:
+            self._first_step = self._last_step
+
+    def _summarize(self, distance: float) -> None:
+        steps = self.usage.step - 1
+        if steps < 0:
+            report = warn if self._parts else inform
+            report("no optimizer has taken a step, so the sites have not been synchronized")
+        if steps <= 0:
+            return
+        elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
+        plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
+        inform(
+            f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which this site waited "
+            f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.1f} "
+            f"collective calls per step. The sites' final weights differ by {distance:.1%} of the "
+            "distance that training has covered" + (f". The last plan: {plans}" if plans else "")
+        )
+
+
+def _syncs_buffers(wrapper: Any) -> bool:
+    attributes = vars(wrapper)
+    return bool(attributes.get("forward_sync_buffers", attributes.get("broadcast_buffers")))
+
+
+def _options_of(optimizer: Optimizer) -> dict[str, list[float]]:
+    """Return all groups' values of the usual hyperparameters."""
+    return {
+        key: [
+            float(value)
+            for value in tree_leaves([group.get(key) for group in optimizer.param_groups])
+            if isinstance(value, int | float)
+        ]
+        for key in ("weight_decay", "momentum", "betas", "eps")
+    }

@@ -1,0 +1,265 @@
+"""Collectives between sites, which notice when the ranks' scripts disagree."""
+
+import collections
+import dataclasses
+import functools
+import itertools
+import json
+import os
+import sys
+import threading
+import time
+import traceback
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+
+from ..._errors import Error, TimeoutError, inform, warn
+from ._channel import Channel, Payload, wait
+from ._network import Network
+
+Combine: TypeAlias = Callable[[list[Payload]], Payload]
+concatenate: Combine = bytearray().join
+_PROGRESS_S = 10
+_COSTLY_STEPS = 8  # in a row
+_COSTLY_CALLS = 4  # per step
+_MAIN_THREAD = "collectives"
+_OWN_CODE = os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__))
+
+
+class Call(NamedTuple):
+    """The header of a collective's messages."""
+
+    operation: str  # with its types and sizes
+    group: int
+    clock: int
+    location: str
+
+
+@dataclasses.dataclass
+class _Streak:
+    """The calls of one line of the script, in consecutive steps."""
+
+    first_step: int = 0
+    last_step: int = 0
+    calls: int = 0
+    bytes: int = 0
+
+
+class Collectives:
+    """Runs collectives on the calling thread, on other connections than the rounds.
+
+    Attributes:
+        network: The job's network.
+        clock: Counts the points at which DDP would have synchronized all ranks.
+        timeout_s: The time without progress after which a wait in training fails.
+        waited_s: The time that this rank has waited for others, which rounds add to.
+    """
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.clock = 0
+        self.timeout_s = 1800.0
+        self.waited_s = 0.0
+        # A thread with its own group, as for asynchronous checkpoints, has its own order of calls.
+        self._lanes: dict[str, dict[int, Channel]] = collections.defaultdict(dict)
+        self.run("the start")
+
+    def run(
+        self,
+        operation: str,
+        own: Payload = b"",
+        combine: Combine = concatenate,
+        ranks: Sequence[int] | None = None,
+        timeout_s: float | None = None,
+    ) -> Payload:
+        """Combine the payloads of some ranks, or all, in rank order. All receive the result.
+
+        The first rank of each site combines that site's payloads, so each crosses a link once.
+        """
+        network = self.network
+        ranks = sorted(ranks or range(network.size))
+        sites = {site: list(members) for site, members in itertools.groupby(ranks, network.site_of)}
+        head, *followers = sites[network.site]
+        other_heads = [members[0] for members in sites.values() if members[0] != head]
+        clock = self.clock if _is_main_thread() else 0
+        call = Call(operation, zlib.crc32(repr(ranks).encode()), clock, script_location())
+        exchange = functools.partial(self._exchange, call, timeout_s or self.timeout_s)
+        if network.rank != head:
+            return exchange(own, [head], [head])[head]
+        result = combine([own, *exchange(b"", [], followers).values()])
+        parts = exchange(result, other_heads, other_heads) | {head: result}
+        result = combine([parts[rank] for rank in sorted(parts)])
+        exchange(result, followers, [])
+        return result
+
+    def gather(
+        self,
+        purpose: str,
+        value: object,
+        ranks: Sequence[int] | None = None,
+        timeout_s: float | None = None,
+    ) -> list[Any]:
+        """Return the ranks' values, which JSON must be able to represent."""
+        own = json.dumps(value).encode() + b"\n"
+        lines = self.run(purpose, own, ranks=ranks, timeout_s=timeout_s)
+        return list(map(json.loads, lines.splitlines()))
+
+    def check(self) -> None:
+        """Raise an error if another rank has failed, or waits in a call that this one skipped."""
+        self.network.check()
+        channels = self._lanes[_MAIN_THREAD]
+        wait(channels.values(), 0)
+        for peer, channel in channels.items():
+            if channel.header is not None and Call(*channel.header).clock < self.clock:
+                raise self._mismatch(peer, Call(*channel.header), "has continued to train")
+
+    def _exchange(
+        self, call: Call, timeout_s: float, payload: Payload, targets: list[int], sources: list[int]
+    ) -> dict[int, Payload]:
+        begin_s = time.monotonic()
+        name = _MAIN_THREAD if _is_main_thread() else f"group {call.group}"
+        lane = self._lanes[name]
+        for peer in {*targets, *sources} - lane.keys():
+            lane[peer] = Channel(self.network.connect(peer, name))
+        for peer in targets:
+            lane[peer].post(call, payload)
+        self._complete(call, timeout_s, {peer: lane[peer] for peer in targets + sources}, sources)
+        if _is_main_thread():
+            self.waited_s += time.monotonic() - begin_s
+        return {peer: lane[peer].take()[1] for peer in sources}
+
+    def _complete(
+        self, call: Call, timeout_s: float, channels: Mapping[int, Channel], sources: list[int]
+    ) -> None:
+        """Wait until all messages have been sent, and those of the sources have arrived."""
+        progress = _Progress(call, channels.values())
+        while True:
+            for peer in sources:
+                self._compare(call, peer, channels[peer].header)
+            pending = {
+                peer: channel
+                for peer, channel in channels.items()
+                if channel.is_sending or (peer in sources and not channel.has_message)
+            }
+            if not pending:
+                return
+            self.network.check()
+            idle_s = progress.update()
+            for peer, channel in pending.items():
+                if channel.is_closed:
+                    self.network.raise_lost(peer)
+                if idle_s > timeout_s:
+                    raise TimeoutError(
+                        f"{self.network.name(peer)} has not reached {_describe(call)} within "
+                        f"{timeout_s:g} s, the timeout of the call or its process group"
+                    )
+            wait(pending.values())
+
+    def _compare(self, own: Call, peer: int, header: list[Any] | None) -> None:
+        other = own if header is None else Call(*header)
+        if other._replace(location=own.location) != own:
+            steps = "" if other.clock == own.clock else " after another number of steps"
+            raise self._mismatch(peer, other, f"has reached {_describe(own)}{steps}")
+
+    def _mismatch(self, peer: int, other: Call, own: str) -> Error:
+        return Error(
+            f"{self.network.name(peer)} has reached {_describe(other)}, but "
+            f"{self.network.name(self.network.rank)} {own}. Weights and gradients differ slightly "
+            "between sites, so all-reduce or broadcast any value that decides whether to stop, "
+            "skip a step or save. All machines also need the same arguments, data and checkpoint; "
+            "--share copies files from the first"
+        )
+
+
+class _Progress:
+    """Watches a wait, and explains a long transfer."""
+
+    def __init__(self, call: Call, channels: Iterable[Channel]) -> None:
+        self._call = call
+        self._channels = list(channels)
+        self._transferred = 0
+        self._active_s = time.monotonic()
+        self._reported_s = self._active_s
+
+    def update(self) -> float:
+        """Return the seconds since any bytes have been transferred."""
+        now_s = time.monotonic()
+        transferred = sum(channel.transferred for channel in self._channels)
+        if transferred > self._transferred:
+            self._transferred = transferred
+            self._active_s = now_s
+            left_mb = sum(channel.pending_bytes for channel in self._channels) / 1e6
+            if left_mb > 1 and now_s > self._reported_s + _PROGRESS_S:
+                self._reported_s = now_s
+                inform(f"{_describe(self._call)} has {left_mb:,.0f} MB left to transfer")
+        return now_s - self._active_s
+
+
+class Usage:
+    """Counts the script's own collectives between sites, and warns of costly ones.
+
+    Attributes:
+        step: The optimizer steps so far.
+        parameters: The number of trained parameters.
+        calls: The collectives since the first step.
+    """
+
+    def __init__(self, warns: bool) -> None:
+        self._warns = warns
+        self._streaks: dict[str, _Streak] = {}
+        self._reported: set[str] = set()
+        self.step = 0
+        self.parameters = 0
+        self.calls = 0
+
+    def count(self, operation: str, size: int) -> None:
+        self.calls += self.step > 0
+        if not (self._warns and self.step):
+            return
+        location = script_location()
+        streak = self._streaks.get(location)
+        if streak is None or self.step > streak.last_step + 1:
+            streak = self._streaks[location] = _Streak(self.step)
+        streak.last_step = self.step
+        if self.step == streak.first_step + _COSTLY_STEPS:
+            self._judge(operation, location, self._streaks.pop(location))
+        streak.calls += 1
+        streak.bytes += size
+
+    def _judge(self, operation: str, location: str, streak: _Streak) -> None:
+        calls = streak.calls / _COSTLY_STEPS
+        size = streak.bytes / _COSTLY_STEPS
+        is_costly = calls > _COSTLY_CALLS or size > max(self.parameters / 32, 1500)
+        if is_costly and location not in self._reported:
+            self._reported.add(location)
+            warn(
+                f"{location} makes {calls:.3g} collective calls with {size / 1e6:.3g} MB per step "
+                f"between the sites, such as {operation}. Make them less often, or pass them a "
+                "process group within the machine, as from torch.distributed.new_subgroups()"
+            )
+
+
+def script_location() -> str:
+    """Return the innermost line of the script, or else of a library other than PyTorch."""
+    fallback = ""
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        path = frame.f_code.co_filename
+        if frame.f_globals.get("__name__") == "runpy":
+            break
+        if not path.startswith(_OWN_CODE) and frame.f_globals.get("__package__") != "tacit":
+            location = f"{os.path.basename(path)}:{line}"
+            if "-packages" not in path and not path.startswith(os.path.dirname(os.__file__)):
+                return location
+            fallback = fallback or location
+    return fallback
+
+
+def _describe(call: Call) -> str:
+    return f"{call.operation} at {call.location}" if call.location else call.operation
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()

@@ -1,0 +1,103 @@
+"""This rank's place in its job, and its connections to the other ranks."""
+
+import contextlib
+import itertools
+import socket
+from collections.abc import Mapping
+from typing import NoReturn
+
+from ..._errors import PeerLostError
+from ..._ffi._job import Job
+from ._settings import Settings
+from ._store import LOOPBACK, serve_store
+
+_CAUSE_S = 2  # for the cause of a failure to travel through rank 0
+
+
+class Network:
+    """The constructor waits for all ranks. `options` apply only under torchrun.
+
+    Attributes:
+        job: The library's side of the job.
+        rank: This process's global rank.
+        size: The number of ranks.
+        settings: The job's settings.
+        machines: The ranks of each machine.
+        sites: The ranks of each site.
+        site: The index of this rank's site.
+        restarts: The most that any machine has had.
+        failure: The first reason to stop that this rank has learned of.
+    """
+
+    def __init__(self, options: Mapping[str, object]) -> None:
+        self.job = Job(options)
+        description = self.job.description
+        self._ranks = description["ranks"]
+        self.rank: int = description["rank"]
+        self.size = len(self._ranks)
+        self.settings = Settings(*(description[name] for name in Settings._fields))
+        self.machines = self._group_by("machine")
+        self.sites = self._group_by("site")
+        self.site = self.site_of(self.rank)
+        self.restarts: int = description["restarts"]
+        self.failure = ""
+        self._store_port, server = self.job.store()
+        self._store = serve_store(self._store_port, server) if self.rank == 0 else None
+
+    def site_of(self, rank: int) -> int:
+        return int(self._ranks[rank]["site"])
+
+    def name(self, rank: int) -> str:
+        return f"rank {rank} on {self._ranks[rank]['host']}"
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables that lead a script to the job's store, and describe its start."""
+        variables = {
+            "MASTER_ADDR": LOOPBACK,
+            "MASTER_PORT": self._store_port,
+            "TORCHELASTIC_USE_AGENT_STORE": True,
+            "TORCHELASTIC_RESTART_COUNT": self.restarts,
+            "TACIT_SITES": len(self.sites),
+        }
+        if any(set(self.sites[self.site]) <= set(ranks) for ranks in self.machines):
+            variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        return {name: str(value) for name, value in variables.items()}
+
+    def connect(self, peer: int, purpose: str) -> socket.socket:
+        """Return a new connection to a rank that makes the same call, without waiting for that."""
+        return self.job.connect(peer, purpose)
+
+    def check(self, timeout_s: float = 0) -> None:
+        """Raise PeerLostError if another rank has failed."""
+        try:
+            self.job.check(timeout_s)
+        except PeerLostError as error:
+            self._raise(str(error))
+
+    def await_cause(self) -> None:
+        """After a connection has failed, raise PeerLostError if the cause arrives soon."""
+        self.check(_CAUSE_S)
+
+    def raise_lost(self, peer: int) -> NoReturn:
+        self.await_cause()
+        self._raise(f"the connection to {self.name(peer)} has been lost")
+
+    def abort(self, error: BaseException) -> None:
+        """Send the other ranks the reason for which this one exits."""
+        if isinstance(error, KeyboardInterrupt):
+            reason = "it has been interrupted"
+        else:
+            cause = error.__context__ if isinstance(error, SystemExit) else None  # as with Hydra
+            reason = f"{type(cause or error).__name__}: {cause or error}"
+        with contextlib.suppress(PeerLostError):  # another rank's failure may have caused this one
+            self.check()
+            self.job.abort(self.failure or reason)
+        self.failure = self.failure or f"{self.name(self.rank)} has failed: {reason}"
+
+    def _group_by(self, key: str) -> list[list[int]]:
+        groups = itertools.groupby(range(self.size), lambda rank: self._ranks[rank][key])
+        return [list(ranks) for _, ranks in groups]
+
+    def _raise(self, failure: str) -> NoReturn:
+        self.failure = self.failure or failure
+        raise PeerLostError(self.failure) from None

@@ -1,0 +1,54 @@
+"""The options of a script's job."""
+
+import argparse
+import os
+import pathlib
+from typing import NamedTuple
+
+
+class Settings(NamedTuple):
+    """The options that the first machine sets for the whole job, as the ranks need them."""
+
+    method: str
+    steps: int  # 0 if unknown, like the next
+    steps_per_epoch: int
+    share: list[str]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the flags of `tacit launch` that torchrun does not have."""
+    add = parser.add_argument
+    add(
+        "--method",
+        type=_read_recipe,
+        help="a name from `tacit list recipes`, or a TOML file (default: auto)",
+    )
+    add(
+        "--ranks-per-site",
+        type=int,
+        metavar="N",
+        help="let DDP span each N consecutive ranks (default: the ranks of each machine)",
+    )
+    add("--steps", type=int, help="total optimizer steps, if the method needs them")
+    add("--steps-per-epoch", type=int, help="if the method needs them")
+    add(
+        "--share",
+        action="append",
+        metavar="PATH",
+        help="copy this file or directory from the first machine before each start; repeatable",
+    )
+    add("--mbit", type=float, help="limit each site's bandwidth, in Mbit/s")
+
+
+def given_options(arguments: argparse.Namespace) -> dict[str, object]:
+    """Return those of the flags that are on the command line, for `tacit_job_open`."""
+    values = {
+        name: getattr(arguments, name) for name in (*Settings._fields, "ranks_per_site", "mbit")
+    }
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _read_recipe(method: str) -> str:
+    """Return a file's text, because the other machines may not have the file."""
+    is_file = method.endswith(".toml") and os.path.isfile(method)
+    return pathlib.Path(method).read_text() if is_file else method

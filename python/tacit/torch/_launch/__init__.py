@@ -1,0 +1,1 @@
+"""The entry points of a rank and of `tacit trial`."""

@@ -1,0 +1,135 @@
+"""The entry point of each rank: joins the job, and runs the script in it."""
+
+import argparse
+import atexit
+import contextlib
+import os
+import pathlib
+import secrets
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from ..._errors import ConfigError, Error, PeerLostError, inform
+from .._intercept._patches import install
+from .._intercept._startup import sitecustomize as children
+from .._intercept._training import Training
+from .._job._collectives import Collectives
+from .._job._copies import copy_files
+from .._job._network import Network
+from .._job._settings import add_arguments, given_options
+from ._arguments import compare_arguments
+from ._script import Script
+from ._torchrun import avoid_libuv
+
+NEWEST_TESTED_TORCH = 2, 16
+_CHILD_WORK_S = 0.5  # less than an import of PyTorch
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "torchrun [OPTION...] -m tacit.run",
+        description="Run an unmodified DDP script over slow links.",
+        allow_abbrev=False,
+    )
+    add_arguments(parser)
+    Script.add_arguments(parser)
+    arguments = parser.parse_args()
+    try:
+        script = Script.parse(arguments)
+        network = _join(arguments)
+    except Error as error:
+        sys.exit(f"tacit: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+    def run_to_the_end() -> None:
+        script.run()
+        atexit._run_exitfuncs()  # they may still use the process group
+
+    try:
+        run_in_job(network, run_to_the_end, script.arguments)
+    except (PeerLostError, KeyboardInterrupt, SystemExit) as error:  # these need no traceback
+        print(f"tacit: {network.failure or error}", file=sys.stderr, flush=True)
+        sys.exit(error.code if isinstance(error, SystemExit) else 1)
+
+
+def run_in_job(
+    network: Network, script: Callable[[], object], arguments: Sequence[str] = ()
+) -> None:
+    """Run a script as one rank, and wait for the others. If it fails, so do they."""
+    avoid_libuv()
+    os.environ.update(network.environment())
+    try:
+        collectives = Collectives(network)
+        differences = compare_arguments(collectives, arguments)
+        copy_files(collectives)
+        _train(collectives, script, differences) if len(network.sites) > 1 else script()
+        network.job.end()
+    except BaseException as error:
+        network.abort(error)
+        raise
+    finally:
+        if Training.current:
+            Training.current.close()
+        network.job.close()
+
+
+def _join(arguments: argparse.Namespace) -> Network:
+    """Let Ctrl-C end the wait for the other machines, during which Python cannot handle it."""
+    handler = signal.getsignal(signal.SIGINT)
+    if handler is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    network = Network(given_options(arguments))
+    signal.signal(signal.SIGINT, handler)
+    _introduce(network)
+    return network
+
+
+def _train(
+    collectives: Collectives, script: Callable[[], object], differences: dict[int, str]
+) -> None:
+    training = Training(collectives)
+    training.argument_differences = differences
+    install(training)
+    with _refusing_nested_launchers(training):
+        script()
+    training.finish()
+
+
+def _introduce(network: Network) -> None:
+    if network.rank != network.sites[network.site][0]:
+        return
+    if len(network.sites) == 1:
+        inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")
+        return
+    inform(
+        f"this is site {network.site} of {len(network.sites)}, with "
+        f"{len(network.sites[network.site])} of the job's {network.size} ranks"
+        + (f" (restart {network.restarts})" if network.restarts else "")
+    )
+    if tuple(map(int, torch.__version__.split(".")[:2])) > NEWEST_TESTED_TORCH:
+        tested = ".".join(map(str, NEWEST_TESTED_TORCH))
+        inform(f"PyTorch {torch.__version__} is newer than {tested}, the last that has been tested")
+
+
+@contextlib.contextmanager
+def _refusing_nested_launchers(training: Training) -> Iterator[None]:
+    """Fail if a child has tried to train, even if the script has ignored its exit code.
+
+    A child with another PYTHONPATH is not stopped, but its work shows afterwards.
+    """
+    before_s = os.times().children_user
+    marker = pathlib.Path(tempfile.gettempdir(), f"tacit-{secrets.token_hex(16)}")
+    try:
+        with children.watch(str(marker)):
+            yield
+    finally:
+        if marker.exists():
+            marker.unlink()
+            raise ConfigError(children.REFUSAL) from None
+    if not training.has_begun and os.times().children_user > before_s + _CHILD_WORK_S:
+        raise ConfigError(children.REFUSAL)

@@ -1,0 +1,1 @@
+"""Synchronizes the parameters of each optimizer between the sites."""

@@ -1,0 +1,193 @@
+"""Runs a session's rounds in the script's optimizer steps, on its training thread."""
+
+import contextlib
+import math
+import re
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import torch
+
+from ..._errors import Error, PeerLostError, TimeoutError
+from ..._ffi._native import MethodFlag, StepFlag
+from ..._session import Session
+from .._device._stopwatch import Stopwatch
+from .._job._collectives import Collectives
+from .._replica import _shards
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica, find_unused
+from ._model import SiteModel
+
+_Result = TypeVar("_Result")
+_MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
+
+
+class Driver:
+    """Takes one step of the session for each step of the script.
+
+    All ranks of the site call each method together, unless noted. The first runs the session, and
+    the others meanwhile serve its accesses to the model. The constructor connects the sites.
+
+    Args:
+        replica: The parameters and their optimizer.
+        ranks: Those of the site.
+        collectives: Those of the script, which may keep another site from taking its step.
+        method: The properties of the job's method.
+        first_step_s: The time of the step that has preceded the session.
+
+    Attributes:
+        session: Only started on the site's first rank.
+        precedes_optimizer: Whether the session's step begins before the optimizer's.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        ranks: Ranks,
+        collectives: Collectives,
+        method: MethodFlag,
+        first_step_s: float,
+    ) -> None:
+        settings = collectives.network.settings
+        self.session = Session(
+            settings.method,
+            steps=settings.steps,
+            steps_per_epoch=settings.steps_per_epoch,
+            batch_size=ranks.size,
+            timeout_s=collectives.timeout_s,
+            adaptive_optimizer=replica.is_adaptive,
+            embeddings=replica.embeddings,
+            threads=min(torch.get_num_threads(), _MAX_THREADS),
+        )
+        self.precedes_optimizer = MethodFlag.GRADIENTS in method
+        self._looks_ahead = MethodFlag.LOOKAHEAD in method
+        self._replica = replica
+        self._ranks = ranks
+        self._collectives = collectives
+        self._model = SiteModel(replica, ranks, self._looks_ahead)
+        self._stopwatch = Stopwatch(self._model.device)
+        self._loss = math.nan
+        self._is_updating = False  # the session awaits the optimizer's step
+        self._unmeasured_s = first_step_s
+        self._waited_s = 0.0  # as of this session's last call
+        self._lead(self._start)
+        self._stopwatch.start()
+
+    def before_step(self, loss: float) -> StepFlag | None:
+        """Replace the gradients if the method requires it. Return None if they are unusable.
+
+        `loss` is NaN if it is unknown, and infinite if it is not finite.
+        """
+        self._loss = loss
+        if not self.precedes_optimizer:
+            return StepFlag(0)
+        parameters = self._replica.parameters.values()
+        is_valid = any(p.grad is not None for p in parameters) and not math.isinf(loss)
+        missing = [p for p in parameters if p.grad is None or not is_valid]
+        flags = self._lead(lambda: self._begin_step(is_valid))
+        self._stopwatch.start()
+        if flags is None:
+            self._replica.drop_gradients()
+        elif StepFlag.NEW_GRADIENTS in flags:
+            self._drop_unused_gradients()
+        else:
+            self._replica.drop_gradients(missing)
+        return flags
+
+    def after_step(self) -> None:
+        """Apply the round that is due, and send the next one."""
+        self._model.check_replicas()
+        weight_decays = self._model.weight_decays()
+        self._model.refresh()
+        flags = self._lead(lambda: self._end_step(weight_decays))
+        self._stopwatch.start()
+        if StepFlag.RESTORED in flags:
+            self._replica.masters.reset_optimizer()
+
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Replace the weights with their average over the sites for the duration of a block."""
+        if not self._looks_ahead:
+            self._lead(self.session.average_model)
+            try:
+                yield
+            finally:
+                self._lead(self.session.restore_model)
+        elif self.precedes_optimizer:  # `auto` still averages gradients, so the weights are equal
+            yield
+        else:
+            with self._model.shared():
+                yield
+
+    def close(self) -> None:
+        """Disconnect. Any rank may call this alone."""
+        self.session.close()
+
+    def _drop_unused_gradients(self) -> None:
+        """Remove the averaged gradients of the parameters that no site has used."""
+        unused = find_unused([_shards.local(one) for one in self._replica.gradients().values()])
+        if self._replica.is_sharded:
+            votes = self._ranks.sum(torch.tensor(unused, dtype=torch.int32, device="cpu"))
+            unused = (votes == self._ranks.size).tolist()
+        self._replica.drop_unused_gradients(unused)
+
+    def _lead(self, function: Callable[[], _Result]) -> _Result:
+        """Call a function on the site's first rank, and return its result on all."""
+        return self._model.serve(lambda: self._call(function))
+
+    # The following methods run only on the site's first rank.
+
+    def _call(self, function: Callable[[], _Result]) -> _Result:
+        """Count a function's waits, and explain its errors."""
+        begin_s = self._model.idle_clock()
+        try:
+            return function()
+        except Error as error:
+            if isinstance(error.__cause__, Error):  # from `_on_wait`
+                raise error.__cause__ from None
+            if isinstance(error, PeerLostError):
+                self._collectives.network.await_cause()
+            raise type(error)(_in_terms_of_sites(error)) from error.__cause__
+        finally:
+            self._collectives.waited_s += max(0, self._model.idle_clock() - begin_s)
+            self._waited_s = self._collectives.waited_s
+
+    def _start(self) -> None:
+        network = self._collectives.network
+        self.session._set_job(network.job, [ranks[0] for ranks in network.sites])
+        self._model.attach(self.session)
+        self.session._start_polling(self._on_wait)
+
+    def _begin_step(self, is_valid: bool) -> StepFlag | None:
+        """Return the step's flags, or None if it is over without an update."""
+        # Exclude other waits for the link, or larger messages would seem to fit ever better.
+        waited_s = self._collectives.waited_s - self._waited_s
+        self.session._set_step_time(self._stopwatch.stop(self._unmeasured_s - waited_s))
+        self._unmeasured_s = 0
+        self.session._set_timeout(self._collectives.timeout_s)  # the script may have changed it
+        self._is_updating = self.session.begin_step(self._replica.lr, self._loss, valid=is_valid)
+        return self.session.step_flags if self._is_updating else None
+
+    def _end_step(self, weight_decays: list[float]) -> StepFlag:
+        if not self.precedes_optimizer:
+            self._begin_step(is_valid=not math.isinf(self._loss))
+        elif self._is_updating:  # the script may have set it since the backward pass
+            self.session._set_lr(self._replica.lr)
+        if self._is_updating:
+            self._is_updating = False
+            self.session.set_weight_decay(weight_decays)
+            self.session.end_step()
+        self._collectives.check()
+        return self.session.step_flags
+
+    def _on_wait(self) -> None:
+        self._model.keep_alive()
+        self._collectives.check()
+
+
+def _in_terms_of_sites(error: Error) -> str:
+    """Reword an error of the session, whose ranks are the sites."""
+    message = re.sub(r"\brank(s? \d)", r"site\1", str(error))
+    if isinstance(error, TimeoutError):
+        message += ". The limit is the timeout of DDP's process group"
+    return message

@@ -1,0 +1,52 @@
+"""Averages the running statistics of normalization layers, which each site keeps for itself."""
+
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+
+from .._job._channel import Payload
+from .._job._collectives import Collectives
+from .._job._payloads import as_tensor, pack, unpack
+
+
+@contextlib.contextmanager
+def averaged_statistics(
+    collectives: Collectives, models: Iterable[torch.nn.Module]
+) -> Iterator[None]:
+    """Give all ranks the mean of their statistics for the duration of a block. Collective.
+
+    Variances are averaged as second moments, which includes the spread of the ranks' means.
+    """
+    modules: Iterable[Any] = dict.fromkeys(one for model in models for one in model.modules())
+    layers = [one for one in modules if torch.is_tensor(getattr(one, "running_mean", None))]
+    if not layers:
+        yield
+        return
+    own = [(layer.running_mean.clone(), layer.running_var.clone()) for layer in layers]
+    moments = [torch.stack([mean, variance]).cpu().double() for mean, variance in own]
+    for mean, variance in moments:
+        variance += mean.square()
+    total = sum(one.numel() for one in moments)
+    unpack(collectives.run(f"the average of {total} statistics", pack(moments), _add), moments)
+    for layer, sums in zip(layers, moments):
+        mean, mean_square = sums / collectives.network.size
+        _assign(layer, mean, (mean_square - mean.square()).clamp(min=0))
+    try:
+        yield
+    finally:
+        for layer, (mean, variance) in zip(layers, own):
+            _assign(layer, mean, variance)
+
+
+def _add(parts: list[Payload]) -> Payload:
+    return pack(
+        [functools.reduce(torch.add, (as_tensor(one).view(torch.float64) for one in parts))]
+    )
+
+
+def _assign(layer: Any, mean: torch.Tensor, variance: torch.Tensor) -> None:
+    layer.running_mean.data.copy_(mean)
+    layer.running_var.data.copy_(variance)

@@ -1,0 +1,71 @@
+// Sockets that only this user's processes on this machine can connect to.
+#pragma once
+
+#include <array>
+#include <asio/ip/tcp.hpp>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "backends/tcp/event_loop.h"
+#include "backends/tcp/roster.h"
+#include "backends/tcp/stream.h"
+
+namespace tacit::tcp {
+
+// A rank's view of its machine's Gateway. Such a rank opens no TCP port: its address is that of its machine,
+// and each of its ports is a local socket.
+struct LocalNetwork {
+  std::string gateway;  // the name of its socket
+  Roster roster;
+  int rank = 0;
+
+  // Asks the gateway for the current start. Returns nothing if it does not exist yet, or has no start.
+  static std::optional<LocalNetwork> find(const std::string& gateway, int rank);
+};
+
+// What a rank sends to its gateway. Its memory layout is the wire format.
+struct LocalRequest {
+  std::int32_t machine = -1;  // to connect to; -1 asks for the Roster
+  std::int32_t port = 0;
+  std::int32_t source_rank = 0, target_rank = 0;  // select the rate limit
+};
+
+// Convert between the index of a machine and the address of its ranks.
+std::string machine_address(int machine);
+int machine_index(const std::string& address);
+
+// Returns the name of the socket that stands for a port.
+std::string socket_name(const std::string& gateway, int port);
+
+// Return a Unix socket in the abstract namespace, or -1 with errno set. The second fails if the listener
+// belongs to another user.
+int listen_locally(const std::string& name);
+int connect_locally(const std::string& name);
+
+// Returns whether the other end of a Unix socket belongs to this user.
+bool is_own_peer(int socket);
+
+// Returns the two ends of a connection within this process.
+std::array<int, 2> make_socket_pair();
+
+// Takes over a connected stream socket of any family.
+std::unique_ptr<Stream> adopt_socket(EventLoop& loop, int socket);
+
+// Accepts the connections of a listening socket of any family, which it takes over. Use only on the event
+// loop thread. Must outlive the loop's pending handlers.
+class Acceptor {
+ public:
+  Acceptor(EventLoop& loop, int socket, std::function<void(std::unique_ptr<Stream>)> on_accept);
+
+ private:
+  void accept();
+
+  EventLoop& loop_;
+  asio::ip::tcp::acceptor acceptor_;
+  const std::function<void(std::unique_ptr<Stream>)> on_accept_;
+  Timer retry_timer_;
+};
+
+}  // namespace tacit::tcp

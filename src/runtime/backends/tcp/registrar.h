@@ -1,0 +1,50 @@
+// Numbers the machines of each start of a job. See docs/concepts/membership.md.
+#pragma once
+
+#include <list>
+#include <optional>
+
+#include "backends/tcp/control.h"
+#include "backends/tcp/roster.h"
+
+namespace tacit::tcp {
+
+// Runs in the first machine's Gateway. Use only on the event loop thread. Must outlive the loop's pending
+// handlers.
+class Registrar {
+ public:
+  Registrar(Scheduler& loop, JobOptions options) : loop_(loop), options_(std::move(options)) {}
+
+  // Serves a machine that has connected from `address`. The first machine must be the first to connect.
+  void accept(std::unique_ptr<Stream> stream, const std::string& address);
+  // Tells the other machines that no further start follows. `reason` is empty after a success.
+  void stop(const std::string& reason);
+  // Return whether any other machine still runs ranks, or is still connected.
+  [[nodiscard]] bool has_running_machines() const;
+  [[nodiscard]] bool has_clients() const { return clients_.size() > 1; }
+
+ private:
+  struct Client {
+    std::optional<ControlChannel> channel;
+    std::string address;
+    std::optional<Machine> application;  // for the next start
+    int index = -1;                      // in the roster, while its ranks run
+  };
+
+  static void send(Client& client, const LauncherMessage& message);
+  void on_message(Client& client, const LauncherMessage& message);
+  void on_application(Client& client, Machine machine);
+  void on_end(Client& client, const std::string& failure);
+  void fail_start(const std::string& failure);
+  void try_to_start();
+  void try_to_replace(Client& client);
+  void send_roster(const Client* replacement);
+
+  Scheduler& loop_;
+  const JobOptions options_;
+  std::list<Client> clients_;
+  std::optional<Roster> roster_;  // until the start fails
+  std::optional<std::string> stop_reason_;
+};
+
+}  // namespace tacit::tcp

@@ -1,0 +1,83 @@
+#include "backends/tcp/roster.h"
+
+#include <algorithm>
+
+#include "backends/interface.h"
+#include "base/error.h"
+
+namespace tacit::tcp {
+
+Invitation Invitation::parse(const std::string& text) {
+  constexpr const char* spaces = " \t\r\n";
+  constexpr std::size_t secret_digits = 64;
+  std::string rest = text.substr(std::min(text.find_first_not_of(spaces), text.size()));
+  rest.erase(rest.find_last_not_of(spaces) + 1);
+  std::string secret;
+  if (rest.find_first_not_of("0123456789abcdef") == secret_digits && rest[secret_digits] == '@') {
+    secret = rest.substr(0, secret_digits);
+    rest.erase(0, secret_digits + 1);
+  }
+  try {
+    const auto [host, port] = parse_host_port("the invitation", rest);
+    if (port && rest.find_first_of("@ /") == std::string::npos) return {host, *port, secret};
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it may quote most of a secret
+  }
+  fail(
+      "the invitation must be SECRET@HOST:PORT, as the first machine has printed it, or a file that contains "
+      "it");
+}
+
+std::string Invitation::address() const {
+  return host.find(':') == std::string::npos ? fmt::format("{}:{}", host, port)
+                                             : fmt::format("[{}]:{}", host, port);
+}
+
+int Roster::first_rank(int machine) const {
+  int rank = 0;
+  for (int before = 0; before < machine; ++before) rank += this->machine(before).ranks;
+  return rank;
+}
+
+int Roster::machine_of(int rank) const {
+  int index = 0;
+  for (; index + 1 < std::ssize(machines) && rank >= machine(index).ranks; ++index)
+    rank -= machine(index).ranks;
+  return index;
+}
+
+int Roster::site_of(int rank) const {
+  return options.ranks_per_site > 0 ? rank / options.ranks_per_site : machine_of(rank);
+}
+
+int Roster::restarts() const {
+  return std::ranges::max(machines, {}, &Machine::restarts).restarts;
+}
+
+void Roster::check() const {
+  for (int index = 0; index < std::ssize(machines); ++index) {
+    const Machine& one = machine(index);
+    if (one.position >= 0 && one.position != index)
+      fail("the values of --node-rank must count up from 0, but {} has {} in place of {}", one.host,
+           one.position, index);
+  }
+  if (options.min_ranks > size())
+    fail("--min-ranks {} exceeds the job's {} ranks", options.min_ranks, size());
+  const int per_site = options.ranks_per_site;
+  if (per_site == 0) return;
+  if (size() % per_site != 0)
+    fail("--ranks-per-site {} does not divide the job's {} ranks", per_site, size());
+  for (int first = 0; first < size(); first += per_site) {
+    const int low = machine_of(first), high = machine_of(first + per_site - 1);
+    if (low == high) continue;
+    if (first_rank(low) != first || first_rank(high + 1) != first + per_site) {
+      fail(
+          "with --ranks-per-site {}, a site would span {} and {} in part; it must lie within one machine, or "
+          "consist of whole ones",
+          per_site, machine(low).host, machine(high).host);
+    }
+    if (machine(high).position < 0 && per_site < size())
+      fail("with sites of several machines, each machine needs its --node-rank");
+  }
+}
+
+}  // namespace tacit::tcp

@@ -1,0 +1,140 @@
+#include "backends/tcp/router.h"
+
+#include <algorithm>
+
+#include "backends/tcp/messages.h"
+
+namespace tacit::tcp {
+
+void Router::set_roster(std::optional<Roster> roster) {
+  roster_ = std::move(roster);
+  if (!roster_) {
+    forwarder_.close();
+    undialable_.clear();
+    return;
+  }
+  for (const Machine& machine : roster_->machines) {  // find the closed ports while the ranks start
+    if (machine.id != own_id() && &machine != &roster_->machines.front())
+      try_to_dial(machine.id, [](auto) {});
+  }
+}
+
+void Router::serve_rank(std::unique_ptr<Stream> stream) {
+  read_header<LocalRequest>(std::move(stream), [this](std::unique_ptr<Stream> client, LocalRequest request) {
+    if (!roster_ || request.machine >= std::ssize(roster_->machines)) return;
+    if (request.machine < 0) return send(std::move(client), pack(*roster_), [](auto) {});
+    const Route route{
+        .origin = own_id(), .target = roster_->machine(request.machine).id, .port = request.port};
+    forward(std::move(client), route, limit_between(request.source_rank, request.target_rank));
+  });
+}
+
+void Router::serve_machine(std::unique_ptr<Stream> stream) {
+  read_header<Route>(std::move(stream), [this](std::unique_ptr<Stream> client, Route route) {
+    if (route.ticket != 0 && route.target == own_id()) return answer(route.ticket, std::move(client));
+    const Machine *const origin = find(route.origin), *const target = find(route.target);
+    if (origin != nullptr && target != nullptr && route.target != own_id())
+      network_.on_relay(*origin, *target);
+    forward(std::move(client), route, {});
+  });
+}
+
+// If the caller cannot be dialed either, the first machine relays the answer.
+void Router::on_call(std::uint64_t caller, std::uint64_t ticket) {
+  const Continuation present = [this,
+                                route = Route{own_id(), caller, ticket}](std::unique_ptr<Stream> stream) {
+    send_route(std::move(stream), route, [this](std::unique_ptr<Stream> sent) {
+      if (sent) serve_machine(std::move(sent));
+    });
+  };
+  try_to_dial(caller, [this, present](std::unique_ptr<Stream> stream) {
+    stream || !roster_ ? present(std::move(stream)) : try_to_dial(roster_->machines.front().id, present);
+  });
+}
+
+template <class Header>
+void Router::read_header(std::unique_ptr<Stream> stream,
+                         std::function<void(std::unique_ptr<Stream>, Header)> then) {
+  Stream* const key = stream.get();
+  busy_[key] = std::move(stream);
+  const auto header = std::make_shared<Header>();
+  read_all(*key, std::as_writable_bytes(std::span(header.get(), 1)),
+           [this, key, header, then = std::move(then)](const std::error_code& error) {
+             std::unique_ptr<Stream> done = std::move(busy_.extract(key).mapped());
+             if (!error) then(std::move(done), *header);
+           });
+}
+
+// Passes null on if the stream is null or fails.
+void Router::send(std::unique_ptr<Stream> stream, std::string bytes, Continuation then) {
+  if (!stream) return then(nullptr);
+  Stream* const key = stream.get();
+  busy_[key] = std::move(stream);
+  const auto kept = std::make_shared<std::string>(std::move(bytes));
+  write_all(*key, std::as_bytes(std::span(*kept)),
+            [this, key, kept, then = std::move(then)](const std::error_code& error) {
+              std::unique_ptr<Stream> done = std::move(busy_.extract(key).mapped());
+              then(error ? nullptr : std::move(done));
+            });
+}
+
+void Router::send_route(std::unique_ptr<Stream> stream, const Route& route, Continuation then) {
+  send(std::move(stream), {reinterpret_cast<const char*>(&route), sizeof route}, std::move(then));
+}
+
+// Takes a connection one hop closer to its target, or closes it.
+void Router::forward(std::unique_ptr<Stream> client, const Route& route, RateLimit limit) {
+  if (route.target == own_id()) {
+    const int socket = connect_locally(socket_name(gateway_, static_cast<int>(route.port)));
+    if (socket >= 0) forwarder_.splice(std::move(client), adopt_socket(loop_, socket), limit);
+    return;
+  }
+  const auto waiting = std::make_shared<std::unique_ptr<Stream>>(std::move(client));
+  reach(route.target, [this, waiting, route, limit](std::unique_ptr<Stream> next) {
+    send_route(std::move(next), route, [this, waiting, limit](std::unique_ptr<Stream> server) {
+      if (server) forwarder_.splice(std::move(*waiting), std::move(server), limit);
+    });
+  });
+}
+
+// Provides a stream on which that machine's router awaits a Route.
+void Router::reach(std::uint64_t machine, Continuation done) {
+  constexpr double answer_s = 30;
+  try_to_dial(machine, [this, machine, done = std::move(done)](std::unique_ptr<Stream> stream) {
+    if (stream || find(machine) == nullptr || machine == roster_->machines.front().id)
+      return done(std::move(stream));
+    const std::uint64_t ticket = ++tickets_;
+    calls_[ticket] = {done, loop_.after(answer_s, [this, ticket] { answer(ticket, nullptr); })};
+    network_.call(machine, ticket);
+  });
+}
+
+// Every machine can dial the first, which therefore never needs to dial.
+void Router::try_to_dial(std::uint64_t machine, Continuation done) {
+  const Machine* const target = find(machine);
+  if (target == nullptr || roster_->own == 0 || undialable_.contains(machine)) return done(nullptr);
+  const bool is_first = target == &roster_->machines.front();
+  network_.dial(*target, [this, machine, is_first, done = std::move(done)](std::unique_ptr<Stream> stream) {
+    if (!stream && !is_first) undialable_.insert(machine);
+    done(std::move(stream));
+  });
+}
+
+void Router::answer(std::uint64_t ticket, std::unique_ptr<Stream> stream) {
+  if (const auto call = calls_.extract(ticket)) call.mapped().done(std::move(stream));
+}
+
+const Machine* Router::find(std::uint64_t id) const {
+  if (!roster_) return nullptr;
+  const auto found = std::ranges::find(roster_->machines, id, &Machine::id);
+  return found == roster_->machines.end() ? nullptr : &*found;
+}
+
+// A site's bandwidth is divided equally among its links to the others.
+RateLimit Router::limit_between(int source_rank, int target_rank) const {
+  const int one = roster_->site_of(source_rank), other = roster_->site_of(target_rank);
+  if (one == other) return {};
+  return {roster_->options.mbit * 1e6 / 8 / (roster_->sites() - 1), one, other};
+}
+
+}  // namespace tacit::tcp

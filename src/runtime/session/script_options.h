@@ -1,0 +1,10 @@
+#pragma once
+
+#include "backends/tcp/roster.h"
+
+namespace tacit {
+
+// Throws Error, in terms of the launcher's flags, if a PyTorch script cannot train with the options' method.
+void check_script_options(const tcp::JobOptions& options);
+
+}  // namespace tacit

@@ -43,40 +43,28 @@ validation:
 nav:
   - Overview: index.md
   - Getting started: getting-started.md
-  - Train over slow links:
+  - Guides:
       - Running a DDP script: guides/ddp.md
       - Checking your GPUs: guides/gpus.md
-      - Adding a Site to a script: guides/pytorch.md
-      - Connecting sites: guides/site-networks.md
       - Choosing a method: guides/choosing-a-method.md
-      - Troubleshooting: guides/troubleshooting.md
-  - Study methods:
       - Comparing methods: guides/experiments.md
-      - Built-in tasks: guides/tasks.md
-      - Monitoring: guides/monitoring.md
-  - Run on a cluster:
       - Launching on a cluster: guides/multi-node.md
-      - Fault tolerance: guides/fault-tolerance.md
-      - Checkpoints: guides/checkpoints.md
-      - C and C++: guides/c-api.md
+      - Checkpoints and fault tolerance: guides/fault-tolerance.md
+      - C, C++ and NumPy: guides/c-api.md
+      - Troubleshooting: guides/troubleshooting.md
   - Concepts:
+      - Methods: concepts/methods.md
+      - The auto method: concepts/update-rule.md
       - Architecture: concepts/architecture.md
-      - Averaging schedules: concepts/schedules.md
-      - The update rule: concepts/update-rule.md
-      - Gossip: concepts/gossip.md
-      - Compression: concepts/compression.md
-      - Backends: concepts/backends.md
+      - Membership: concepts/membership.md
   - Results:
       - Benchmarks: results/benchmarks.md
       - Paper reproductions: results/papers.md
   - Reference:
-      - DDP jobs: reference/ddp-jobs.md
-      - Python API: reference/python.md
-      - Site behavior: reference/sites.md
-      - C and C++ API: reference/c.md
+      - Jobs: reference/ddp-jobs.md
       - Command line: reference/cli.md
       - Recipes and components: reference/components.md
+      - Python, C and C++ API: reference/api.md
       - Metrics: reference/metrics.md
       - File formats: reference/file-formats.md
-      - Checkpoint format: reference/checkpoint-format.md
       - Wire format: reference/wire-format.md

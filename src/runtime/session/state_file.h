@@ -1,5 +1,4 @@
-// Reads and writes node state files (docs/reference/checkpoint-format.md) and models in the safetensors
-// format.
+// Reads and writes node state files (docs/reference/file-formats.md) and models in the safetensors format.
 #pragma once
 
 #include <exception>

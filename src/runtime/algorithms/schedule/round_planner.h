@@ -1,4 +1,4 @@
-// Chooses the rounds with which training reaches a loss soonest. See "auto" in docs/concepts/schedules.md.
+// Chooses the rounds with which training reaches a loss soonest. See docs/concepts/update-rule.md.
 //
 // All nodes must make the same choice, so the only function used is sqrt, which rounds identically
 // everywhere.

@@ -3,7 +3,9 @@
     python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200]
                              [--sites 4] [--gbit 1]
 
-With two or more ranks, as under torchrun, it also checks their averages.
+It also trains on two local sites. As the script of a job, it checks only that job's sites:
+
+    tacit launch --nnodes 2 --nproc-per-node 8 -m tacit.selftest
 """
 
 import argparse
@@ -11,14 +13,12 @@ import contextlib
 import json
 import logging
 import os
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,17 +27,26 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from ._ffi._native import PROGRAM
-from ._methods import LocalSGD, MethodLike, Recipe, Synchronous
-from .integrations.ddp import HookState, comm_hook
-from .torch import Site
+from ._session import Session
+from .torch import averaged_model
 from .torch._device import _streams
 from .torch._device._kernels import kernels_for
-from .torch._sites._options import VARIABLES
+from .torch._intercept._training import Training
+from .torch._job._network import Network
+from .torch._replica._ranks import Ranks
+from .torch._replica._replica import Replica
+from .torch._sync._model import SiteModel
 
 
-def sparse(codec: str) -> MethodLike:
-    """Return the rounds of `auto` with fixed settings."""
-    return Recipe("auto", schedule="every(1)", delay=1, global_codec=codec, rescale="none")
+def sparse(codec: str, rescale: str = "none") -> str:
+    """Return a recipe with the rounds of `auto`, and fixed settings."""
+    return f"""
+        schedule = "every(1)"
+        global_codec = "{codec}"
+        delay = 1
+        delay_correction = "lookahead"
+        rescale = "{rescale}"
+    """
 
 
 CODECS = {
@@ -45,14 +54,15 @@ CODECS = {
     "sparse, 2 bits": "sparse(density=1)",
     "sparse, 4 bits": "sparse(density=1, bits=4)",
 }
-AVERAGES: dict[str, MethodLike | None] = {
-    "sparse average": sparse("sparse(density=1, bits=4)"),
-    "gradient average": Synchronous(),
-    "model average": LocalSGD(period=1),
-    "DDP hook": None,
+# Each has a method, and whether only `averaged_model` gives its mean.
+AVERAGES = {
+    "gradient average": ("parallel", False),
+    "model average": ('schedule = "every(1)"\n', False),
+    "sparse average": (sparse("sparse(density=1, bits=4)"), True),
 }
 TRAININGS = {"auto": False, "auto with FSDP2": True}
 PLANNED_COPIES = 4.0  # what `tacit plan` charges for a round with 1% density
+TIMEOUT_S = 300
 
 
 class Linear(torch.nn.Module):
@@ -73,73 +83,41 @@ class Linear(torch.nn.Module):
         return torch.stack([(weights.float() * inputs).sum() for weights in self.weights]).sum()
 
 
-@contextlib.contextmanager
-def process_group(device: torch.device) -> Iterator[None]:
-    """Initialize torch.distributed for the launcher's ranks, or else for this process alone."""
-    store = torch._C._distributed_c10d.HashStore()
-    alone: dict[str, Any] = (
-        {} if "RANK" in os.environ else {"store": store, "rank": 0, "world_size": 1}
-    )
-    backend = dist.Backend.default_device_backend_map.get(device.type, "gloo")
-    dist.init_process_group(backend, **alone)
-    try:
-        yield
-    finally:
-        dist.destroy_process_group()
+def program() -> str:
+    """Return the path of the `tacit` program."""
+    return str(PROGRAM) if PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
 
 
-def lone_site(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, method: MethodLike, location: str
-) -> Site:
-    """Start a job of one site. It avoids the default port, which a running job may have."""
-    with socket.create_server(("", 0)) as probe:
-        port = probe.getsockname()[1]
-    return Site(model, optimizer, method, batch_size=1, port=port, state_location=location)
+def backend_of(device: torch.device) -> str:
+    """Return the backend of torch.distributed for a device."""
+    return dist.Backend.default_device_backend_map.get(device.type, "gloo")
 
 
-@contextlib.contextmanager
-def training(
-    codec: str, gradient: torch.Tensor, location: str
-) -> Iterator[tuple[torch.Tensor, torch.optim.Optimizer]]:
-    """Yield a vector of weights with a constant gradient, and its optimizer."""
-    dist.broadcast(gradient, 0)
-    model = torch.nn.ParameterList([torch.zeros_like(gradient)])
-    model[0].grad, optimizer = gradient, torch.optim.SGD(model.parameters(), lr=1)
-    with lone_site(model, optimizer, sparse(codec), location):
-        yield model[0], optimizer
+def report(name: str, is_ok: bool, problem: str) -> bool:
+    """Print the result of a check, and return it."""
+    print(f"{name:<20}{'ok' if is_ok else 'FAILED: ' + problem}", flush=True)
+    return is_ok
 
 
-def matches_host(codec: str, size: int, device: torch.device) -> bool:
-    """Return whether a round on the device gives the same shared model as on the host, bitwise."""
-    gradient, models = torch.randn(size).bfloat16().float().to(device), []  # with ties
-    gradient[size - size // 3 :] = 0  # as for unused embeddings
-    for location in ("host", "device"):
-        with training(codec, gradient, location) as (weights, optimizer):
-            optimizer.step()
-        models.append(weights)
-    return bool(models[0].any()) and torch.equal(*models)
+# The checks between sites.
 
 
-def averages_correctly(method: MethodLike | None, device: torch.device) -> bool:
-    """Return whether a step gives the known mean. Without a method, it uses the DDP hook."""
+def averages_correctly(needs_block: bool, device: torch.device) -> bool:
+    """Return whether the job's method gives the known mean of the ranks' first steps."""
     pattern = torch.arange(100_003, device=device) % 7 + 1  # the levels of the codec
-    model: torch.nn.Module = Linear(pattern.shape, device)
-    optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    if method is None:
-        model, state = DistributedDataParallel(model), HookState(model)
-        model.register_comm_hook(state, comm_hook)
-        end = state.session.end
-    else:
-        end = Site(model, optimizer, method, batch_size=1, backend="torch").end
-    model(pattern * (2 * dist.get_rank() + 1)).backward()
-    optimizer.step()
-    end()
+    model = DistributedDataParallel(Linear(pattern.shape, device))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    for factor in (2 * dist.get_rank() + 1, 0):  # the second step completes a delayed round
+        optimizer.zero_grad()
+        model(factor * pattern).backward()
+        optimizer.step()
     mean = pattern.float() * dist.get_world_size()  # of the first odd numbers
-    return all(torch.allclose(weights.float(), -mean, rtol=0.03) for weights in model.parameters())
+    with averaged_model() if needs_block else contextlib.nullcontext():
+        return all(torch.allclose(one.float(), -mean, rtol=0.03) for one in model.parameters())
 
 
-def auto_learns(is_sharded: bool, device: torch.device) -> bool:
-    """Return whether the sparse rounds of `auto` learn a mapping and end with one model.
+def learns(sites: int, is_sharded: bool, device: torch.device) -> bool:
+    """Return whether the job's method learns a mapping, and has one averaged model.
 
     Each rank sees only a part of the mapping.
     """
@@ -149,40 +127,127 @@ def auto_learns(is_sharded: bool, device: torch.device) -> bool:
         torch.nn.Embedding(len(tokens), 64), torch.nn.Linear(64, len(tokens))
     ).to(device)
     if is_sharded:
-        fsdp.fully_shard(model, mesh=init_device_mesh(device.type, (size,)))
+        names = "replicate", "shard"
+        mesh = init_device_mesh(device.type, (sites, size // sites), mesh_dim_names=names)
+        fsdp.fully_shard(model, mesh=mesh)
     else:
         model = DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     own = tokens[dist.get_rank() :: size]
-    method = Recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
-    with lone_site(model, optimizer, method, "device"):
-        for _ in range(100):
-            optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(model(own), own).backward()
-            optimizer.step()
-    loss = torch.nn.functional.cross_entropy(model(tokens), tokens).detach()
+    for _ in range(100):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(own), own).backward()
+        optimizer.step()
+    with averaged_model(), torch.no_grad():
+        loss = torch.nn.functional.cross_entropy(model(tokens), tokens)
     dist.broadcast(first := loss.clone(), 0)
     return bool(loss < 1) and torch.allclose(loss, first)
 
 
-def predict(arguments: argparse.Namespace, round_s: float) -> str:
-    """Return what `tacit plan` predicts for rounds of this cost."""
-    flags = (
-        f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes "
-        f"{arguments.sites} --gbit {arguments.gbit:g} --copy-gb-per-s "
-        f"{4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}"
+def check_sites(network: Network, device: torch.device) -> bool:
+    """Train several models as a rank of a job, each with its own method. Collective."""
+    passed = []
+
+    def check(name: str, is_ok: bool, problem: str) -> None:
+        dist.all_reduce(vote := torch.tensor(int(is_ok), device=device), dist.ReduceOp.MIN)
+        passed.append(report(name, bool(vote), problem) if network.rank == 0 else bool(vote))
+
+    if network.rank == 0:
+        print(f"{len(network.sites)} sites, {network.size} ranks, {dist.get_backend()}")
+    for name, (method, needs_block) in AVERAGES.items():
+        network.settings = network.settings._replace(method=method)
+        check(name, averages_correctly(needs_block, device), "the result is not the ranks' mean")
+    can_shard = (
+        hasattr(fsdp, "fully_shard")
+        and hasattr(_streams.module_of(device).Stream, "record_event")
+        and len(set(map(len, network.sites))) == 1
     )
-    with tempfile.TemporaryDirectory() as directory:
-        program = str(PROGRAM) if PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
-        plan = json.loads(
-            subprocess.check_output([program, "plan", *flags.split(), "--json"], cwd=directory)
-        )
-    efficiency = plan["steps"] * plan["computed_s"] / plan["methods"][0]["time_s"]
-    return (
-        f"{arguments.sites} sites at {arguments.gbit:g} Gbit/s should reach a loss about "
-        f"{efficiency * arguments.sites ** (2 / 3):.1f} times as fast as one, and at most "
-        f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}"
-    )
+    network.settings = network.settings._replace(method=sparse("sparse(density=0.1)", "adaptive"))
+    for name, is_sharded in TRAININGS.items():
+        if can_shard or not is_sharded:
+            is_ok = learns(len(network.sites), is_sharded, device)
+            check(name, is_ok, "the loss stays high, or differs between the ranks")
+        elif network.rank == 0:
+            print(f"{name:<20}skipped: needs equal sites and a recent PyTorch")
+    return all(passed)
+
+
+def launch_sites(device: torch.device) -> bool:
+    """Run `check_sites` on two sites, which may share devices. Each has two ranks, if possible."""
+    ranks = min(2, _streams.module_of(device).device_count()) if _streams.has_streams(device) else 2
+    command = [program(), "launch", f"--nproc-per-node={2 * ranks}", f"--ranks-per-site={ranks}"]
+    command += ["-m", "tacit.selftest", f"--device={device.type}"]
+    environment = {**os.environ, "TACIT_PYTHON": sys.executable}
+    environment.pop("TACIT_INVITATION", None)  # that of the user's job
+    return subprocess.call(command, env=environment) == 0
+
+
+# The checks of one process.
+
+
+@contextlib.contextmanager
+def process_group(device: torch.device) -> Iterator[None]:
+    """Initialize torch.distributed for this process alone."""
+    store = torch._C._distributed_c10d.HashStore()
+    dist.init_process_group(backend_of(device), store=store, rank=0, world_size=1)
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
+
+
+@contextlib.contextmanager
+def training(
+    codec: str, gradient: torch.Tensor, on_device: bool
+) -> Iterator[tuple[torch.Tensor, Callable[[], None]]]:
+    """Yield weights with a constant gradient, and a function that takes a step with a round.
+
+    The process is the only site. Afterwards, the weights are the shared model.
+    """
+    module = torch.nn.ParameterList([torch.zeros_like(gradient)])
+    module[0].grad = gradient
+    optimizer = torch.optim.SGD(module.parameters(), lr=1)
+    replica = Replica([module], optimizer, {id(module[0])})
+    model = SiteModel(replica, Ranks([[0]], TIMEOUT_S), looks_ahead=True, on_device=on_device)
+
+    def step() -> None:
+        optimizer.step()
+        model.serve(lambda: session.begin_step(replica.lr))
+        model.serve(session.end_step)
+
+    with contextlib.closing(Session(sparse(codec), backend="tcp(rank=0, nodes=1)")) as session:
+        model.attach(session)
+        model.serve(session.start)
+        yield module[0], step
+        model.serve(session.end)
+
+
+def matches_host(codec: str, size: int, device: torch.device) -> bool:
+    """Return whether a round on the device gives the same shared model as on the host, bitwise."""
+    gradient = torch.randn(size).bfloat16().float().to(device)  # with ties
+    gradient[size - size // 3 :] = 0  # as for unused embeddings
+    models = []
+    for on_device in (False, True):
+        with training(codec, gradient, on_device) as (weights, step):
+            step()
+        models.append(weights)
+    return bool(models[0].any()) and torch.equal(*models)
+
+
+def check_kernels(parameters: int, device: torch.device) -> bool:
+    """Compare the device's compression with the host's."""
+    kernels = kernels_for(device)  # warns with the reason for a fallback
+    print(f"{device}, PyTorch {torch.__version__}, kernels: {kernels.name}")
+    passed = []
+    if device.type == "cuda":
+        problem = "training falls back to slower tensor operations"
+        passed.append(report("Triton kernels", kernels.name == "Triton", problem))
+    for name, codec in CODECS.items():
+        is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
+        size = min(parameters, kernels.piece + 200_003) if is_large else 200_003
+        is_ok = matches_host(codec, size, device)
+        passed.append(report(name, is_ok, "the results differ from those on the host"))
+    return all(passed)
 
 
 def seconds(function: Callable[[], object], device: torch.device) -> float:
@@ -197,8 +262,43 @@ def seconds(function: Callable[[], object], device: torch.device) -> float:
     return statistics.median(times)
 
 
-def main() -> int:
-    """Run the checks, and return the exit code."""
+def time_round(arguments: argparse.Namespace, device: torch.device) -> float:
+    """Print the cost of a round, and return its seconds, which are at least those of a copy."""
+    source = torch.randn(int(arguments.parameters), device=device)
+    target = source.clone()
+    copy_s = seconds(lambda: target.copy_(source), device)
+    copies = arguments.step_ms / 1e3 / copy_s
+    print(f"A step of {arguments.step_ms:g} ms takes as long as K = {copies:.0f} model copies")
+    with training("sparse(density=0.01)", source, device.type != "cpu") as (_, step):
+        round_s = seconds(step, device) - seconds(lambda: target.sub_(source), device)
+    print(
+        f"A sparse round of {len(source):,} parameters takes {1e3 * round_s:.0f} ms, or "
+        f"{round_s / copy_s:.1f} model copies"
+    )
+    return max(round_s, copy_s)
+
+
+def predict(arguments: argparse.Namespace, round_s: float) -> str:
+    """Return what `tacit plan` predicts for rounds of this cost."""
+    flags = (
+        f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes "
+        f"{arguments.sites} --gbit {arguments.gbit:g} --copy-gb-per-s "
+        f"{4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}"
+    )
+    with tempfile.TemporaryDirectory() as directory:
+        plan = json.loads(
+            subprocess.check_output([program(), "plan", *flags.split(), "--json"], cwd=directory)
+        )
+    efficiency = plan["steps"] * plan["computed_s"] / plan["methods"][0]["time_s"]
+    return (
+        f"{arguments.sites} sites at {arguments.gbit:g} Gbit/s should reach a loss about "
+        f"{efficiency * arguments.sites ** (2 / 3):.1f} times as fast as one, and at most "
+        f"{efficiency * arguments.sites:.1f} times. For details: tacit plan {flags}"
+    )
+
+
+def parse_arguments() -> argparse.Namespace:
+    """Return the command line's options, or exit."""
     parser = argparse.ArgumentParser(
         "python -m tacit.selftest", description=__doc__.splitlines()[0]
     )
@@ -238,86 +338,32 @@ def main() -> int:
         and min(arguments.step_ms, arguments.gbit) > 0
     ):
         parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
-    device, size, passed = torch.device(arguments.device), int(arguments.parameters), list[bool]()
+    if "LOCAL_RANK" in os.environ and Training.current is None:
+        parser.error("run it without a launcher, or with `tacit launch` on at least two sites")
+    return arguments
+
+
+def main() -> int:
+    """Run the checks, and return the exit code."""
+    arguments = parse_arguments()
+    device = torch.device(arguments.device)
     if _streams.has_streams(device):
+        module = _streams.module_of(device)
         if device.index is None:
-            device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", 0)))
-        _streams.module_of(device).set_device(device)
-    for variable in VARIABLES.values():  # these configure the user's job, not those of the checks
-        os.environ.pop(variable, None)
+            index = int(os.environ.get("LOCAL_RANK", 0)) % module.device_count()
+            device = torch.device(device.type, index)
+        module.set_device(device)
+    if Training.current:
+        logging.getLogger("tacit").setLevel(logging.ERROR)  # the advice is for real training
+        dist.init_process_group(backend_of(device))
+        is_ok = check_sites(Training.current.collectives.network, device)
+        dist.destroy_process_group()
+        return 0 if is_ok else 1
     with process_group(device):
-        kernels_for(device)  # warns with the reason for a fallback
-        logging.getLogger("tacit").setLevel(logging.ERROR)  # each check starts a job
-        report = print if dist.get_rank() == 0 else lambda *_: None
-
-        def check(name: str, is_ok: bool, problem: str) -> None:
-            """Report whether a condition holds on every rank."""
-            dist.all_reduce(vote := torch.tensor(int(is_ok), device=device), dist.ReduceOp.MIN)
-            passed.append(bool(vote))
-            report(f"{name:<20}{'ok' if vote else 'FAILED: ' + problem}")
-
-        report(
-            f"{device}, {dist.get_backend()}, {dist.get_world_size()} ranks, PyTorch "
-            f"{torch.__version__}, kernels: {kernels_for(device).name}"
-        )
-        if device.type == "cuda":
-            check(
-                "Triton kernels",
-                kernels_for(device).name == "Triton",
-                "training falls back to slower tensor operations",
-            )
-        for name, codec in CODECS.items():
-            is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
-            elements = min(size, kernels_for(device).piece + 200_003) if is_large else 200_003
-            check(
-                name,
-                matches_host(codec, elements, device),
-                "the results differ from those on the host",
-            )
-        for name, average in AVERAGES.items():
-            if dist.get_world_size() == 1:
-                report(
-                    f"{name:<20}skipped: needs two ranks; run torchrun --nproc_per_node 2 -m "
-                    "tacit.selftest"
-                )
-                continue
-            check(
-                name,
-                averages_correctly(average, device),
-                "the result is not the mean over the ranks",
-            )
-        can_shard = hasattr(fsdp, "fully_shard") and hasattr(
-            _streams.module_of(device).Stream, "record_event"
-        )
-        for name, is_sharded in TRAININGS.items():
-            if is_sharded and not can_shard:
-                report(f"{name:<20}skipped: needs a newer PyTorch")
-                continue
-            check(
-                name,
-                auto_learns(is_sharded, device),
-                "the loss stays high, or differs between the ranks",
-            )
-        source = torch.ones(size, device=device)
-        target = source.clone()
-        copy_s = seconds(lambda: target.copy_(source), device)
-        report(
-            f"A step of {arguments.step_ms:g} ms takes as long as K = "
-            f"{arguments.step_ms / 1e3 / copy_s:.0f} model copies"
-        )
-        # The default is last.
-        for location in ("host",) if device.type == "cpu" else ("host", "device"):
-            with training("sparse(density=0.01)", source.normal_(), location) as (_, optimizer):
-                round_s = seconds(optimizer.step, device) - seconds(
-                    lambda: target.sub_(source), device
-                )
-            report(
-                f"A sparse round of {size:,} parameters on the {location} takes "
-                f"{1e3 * round_s:.0f} ms, or {round_s / copy_s:.1f} model copies"
-            )
-        if dist.get_rank() == 0:
-            print(predict(arguments, max(round_s, copy_s)))
-    return 0 if all(passed) else 1
+        is_ok = check_kernels(int(arguments.parameters), device)
+        is_ok &= launch_sites(device)
+        print(predict(arguments, time_round(arguments, device)))
+    return 0 if is_ok else 1
 
 
 if __name__ == "__main__":

@@ -41,9 +41,13 @@ class SiteModel:
         replica: The parameters and their optimizer.
         ranks: Those of the site.
         looks_ahead: Whether the method has a shared model, which a `ShardedState` then keeps.
+        on_device: Whether that uses the device's kernels, or the host's. By default, it uses them
+            on any device but the CPU.
     """
 
-    def __init__(self, replica: Replica, ranks: Ranks, looks_ahead: bool) -> None:
+    def __init__(
+        self, replica: Replica, ranks: Ranks, looks_ahead: bool, on_device: bool | None = None
+    ) -> None:
         _check_layout(replica.module, ranks)
         self.device = _shards.local(next(iter(replica.weights().values()))).device
         for tensor in replica.weights().values():  # only some may be offloaded
@@ -68,7 +72,7 @@ class SiteModel:
             self._state = ShardedState(
                 self._weights,
                 ranks,
-                self.device.type != "cpu",
+                self.device.type != "cpu" if on_device is None else on_device,
                 lambda indices: replica.row_moments(names[index] for index in indices),
             )
 

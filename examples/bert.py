@@ -1,15 +1,18 @@
 """Pretrains BERT-Large with LAMB, for Table 11 of the Gossip-PGA paper (Chen et al. 2021).
 
-The paper used 64 GPUs:
+The paper used 8 machines of 8 GPUs, with each machine as one node of the method. Set the same
+TACIT_SECRET on each machine, and run:
 
-    torchrun --nnodes 8 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
-        bert.py wikipedia.txt books.txt
+    tacit launch --nnodes 8 --nproc-per-node 8 --rdzv-endpoint host1 --method gossip-pga \\
+        --share bert/checkpoint.pt bert.py wikipedia.txt books.txt
 
-The ranks of a host average their gradients, and the method connects the hosts. The number
-of steps follows from the paper's training times. The batch size and learning rate are assumptions,
-based on You et al. 2020. Training is in float32, and has no second phase with longer sequences.
-This script has been tested only for a few steps on small data. Requires transformers, datasets and
-pytorch-optimizer.
+With `--ranks-per-site 1`, each GPU is a node instead. The script saves the averaged model. Repeat
+the command to resume from that; the method's schedule then starts again.
+
+The number of steps follows from the paper's training times. The batch size and learning rate are
+assumptions, based on You et al. 2020. Training is in float32, and has no second phase with longer
+sequences. This script has been tested only for a few steps on small data. Requires transformers,
+datasets and pytorch-optimizer.
 """
 
 import argparse
@@ -39,11 +42,6 @@ def parse_arguments():
     )
     parser.add_argument("texts", nargs="+", help="training text files")
     parser.add_argument(
-        "--method",
-        default="gossip-pga",
-        help="recipe, such as parallel, local, gossip or gossip-aga",
-    )
-    parser.add_argument(
         "--model",
         default="google-bert/bert-large-uncased",
         help="source of the configuration and the tokenizer",
@@ -60,13 +58,6 @@ def parse_arguments():
         type=int,
         default=1000,
         help="steps between checkpoints and reports of the loss",
-    )
-    parser.add_argument(
-        "--resume",
-        type=int,
-        default=0,
-        metavar="STEP",
-        help="continue from one of the last two checkpoints",
     )
     return parser.parse_args()
 
@@ -104,8 +95,21 @@ def make_optimizer(model, arguments):
     )
 
 
-def checkpoint_path(arguments, step):
-    return arguments.out / f"checkpoint-{dist.get_rank()}-{step}.pt"
+def save_checkpoint(path, model, optimizer, step):
+    temporary = path.with_suffix(".tmp")
+    saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
+    torch.save(saved, temporary)
+    temporary.replace(path)
+
+
+def load_checkpoint(path, model, optimizer):
+    """Returns the number of completed steps."""
+    if not path.exists():
+        return 0
+    saved = torch.load(path, "cpu")
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    return saved["step"]
 
 
 def batches_from(step, dataset, batch_size):
@@ -118,29 +122,18 @@ def batches_from(step, dataset, batch_size):
         yield from itertools.islice(batches, done if epoch == first_epoch else 0, None)
 
 
-def train(model, sequences, collator, arguments):
-    parallel = torch.nn.parallel.DistributedDataParallel(model)
+def train(model, tokenizer, sequences, arguments):
     optimizer = make_optimizer(model, arguments)
-    saved = (
-        torch.load(checkpoint_path(arguments, arguments.resume), "cpu") if arguments.resume else {}
-    )
-    if saved:
-        model.load_state_dict(saved.pop("model"))
-        optimizer.load_state_dict(saved.pop("optimizer"))
-    site = tacit.torch.Site(
-        parallel,
-        optimizer,
-        tacit.Recipe(arguments.method, group_size=int(os.environ["LOCAL_WORLD_SIZE"])),
-        backend="torch",
-        batch_size=arguments.batch_size,
-        steps=arguments.steps,
-        state=saved.get("site"),
-    )
+    checkpoint = arguments.out / "checkpoint.pt"
+    done = load_checkpoint(checkpoint, model, optimizer)
+    parallel = torch.nn.parallel.DistributedDataParallel(model)
+    torch.manual_seed(done * dist.get_world_size() + dist.get_rank())
 
-    indices = batches_from(site.step, sequences, arguments.batch_size)
+    indices = batches_from(done, sequences, arguments.batch_size)
+    collator = DataCollatorForLanguageModeling(tokenizer)
     batches = DataLoader(sequences, batch_sampler=indices, collate_fn=collator)
     losses = []
-    for step, batch in zip(range(site.step + 1, arguments.steps + 1), batches):
+    for step, batch in zip(range(done + 1, arguments.steps + 1), batches):
         for group in optimizer.param_groups:  # linear warm-up and decay
             group["lr"] = (
                 arguments.lr
@@ -150,28 +143,22 @@ def train(model, sequences, collator, arguments):
         optimizer.zero_grad()
         loss = parallel(**{name: tensor.to(model.device) for name, tensor in batch.items()}).loss
         loss.backward()
-        site.report_loss(loss)
         optimizer.step()
         losses.append(loss.detach())
-        # The steps since the last average are repeated.
-        if step % arguments.save_every == 0 and step > arguments.resume:
-            with site.shared_model():
-                torch.save(
-                    {
-                        "model": model.state_dict(),
-                        "optimizer": optimizer.state_dict(),
-                        "site": site.state_dict(),
-                    },
-                    checkpoint_path(arguments, step),
-                )
-            total_loss, losses = torch.stack(losses[-arguments.save_every :]).mean(), []
-            dist.all_reduce(total_loss)
-            # This call returns once all ranks have saved.
-            mean_loss = total_loss.item() / dist.get_world_size()
-            checkpoint_path(arguments, step - 2 * arguments.save_every).unlink(missing_ok=True)
+        if step % arguments.save_every:
+            continue
+        mean_loss = torch.stack(losses).mean() / dist.get_world_size()
+        dist.all_reduce(mean_loss)
+        losses = []
+        with tacit.torch.averaged_model():
             if dist.get_rank() == 0:
+                save_checkpoint(checkpoint, model, optimizer, step)
                 print(f"step {step}: training loss {mean_loss:.3f}", flush=True)
-    site.end()
+
+    with tacit.torch.averaged_model():
+        if dist.get_rank() == 0:
+            model.save_pretrained(arguments.out / "model")
+            tokenizer.save_pretrained(arguments.out / "model")
 
 
 def main():
@@ -185,11 +172,11 @@ def main():
     dist.init_process_group(
         "nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(hours=6)
     )
-    torch.manual_seed(arguments.resume * dist.get_world_size() + dist.get_rank())
+    torch.manual_seed(0)
     arguments.out.mkdir(parents=True, exist_ok=True)
 
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
-    if os.environ["LOCAL_RANK"] == "0":  # fills the cache for the other ranks of this host
+    if os.environ["LOCAL_RANK"] == "0":  # fills the cache for the other ranks of this machine
         read_sequences(arguments.texts, tokenizer, arguments.length)
     dist.barrier()
     sequences = read_sequences(arguments.texts, tokenizer, arguments.length)
@@ -204,10 +191,7 @@ def main():
         .to(device)
         .train()
     )
-    train(model, sequences, DataCollatorForLanguageModeling(tokenizer), arguments)
-    if dist.get_rank() == 0:
-        model.save_pretrained(arguments.out / "model")
-        tokenizer.save_pretrained(arguments.out / "model")
+    train(model, tokenizer, sequences, arguments)
     dist.destroy_process_group()
 
 

@@ -1,10 +1,11 @@
-"""Fine-tunes all weights of a pretrained language model on a text. It is an ordinary DDP script.
+"""Fine-tunes a pretrained language model on a text. It is an ordinary DDP script.
 
     first$  tacit launch --nnodes 2 --share finetuned/checkpoint.pt finetune.py train.txt valid.txt
     other$  TACIT_INVITATION=... tacit launch finetune.py train.txt valid.txt
 
 Rank 0 saves checkpoints, and the final model for `from_pretrained`. After an interruption, repeat
-the commands to resume. Requires transformers.
+the commands to resume. With `--lora-rank`, only the adapters are trained and synchronized.
+Requires transformers, and peft for LoRA.
 """
 
 import argparse
@@ -44,6 +45,9 @@ def parse_arguments():
     parser.add_argument("--steps", type=int, default=300, help="number of steps")
     parser.add_argument("--batch-size", type=int, default=4, help="sequences per rank")
     parser.add_argument("--lr", type=float, default=1e-4, help="peak learning rate")
+    parser.add_argument(
+        "--lora-rank", type=int, default=0, help="rank of LoRA adapters; 0 trains all weights"
+    )
     parser.add_argument("--save-every", type=int, default=50, help="steps between checkpoints")
     return parser.parse_args()
 
@@ -56,10 +60,16 @@ def read_sequences(file, tokenizer):
     return tokens[: len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
 
 
+def add_adapters(model, rank):
+    from peft import LoraConfig, get_peft_model
+
+    return get_peft_model(model, LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear"))
+
+
 def save_checkpoint(path, model, optimizer, step):
     temporary = path.with_suffix(".tmp")
-    saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
-    torch.save(saved, temporary)
+    trained = {name: p.detach() for name, p in model.named_parameters() if p.requires_grad}
+    torch.save({"model": trained, "optimizer": optimizer.state_dict(), "step": step}, temporary)
     temporary.replace(path)
 
 
@@ -68,7 +78,7 @@ def load_checkpoint(path, model, optimizer):
     if not path.exists():
         return 0
     saved = torch.load(path, "cpu")
-    model.load_state_dict(saved["model"])
+    model.load_state_dict(saved["model"], strict=False)  # without frozen and tied weights
     optimizer.load_state_dict(saved["optimizer"])
     return saved["step"]
 
@@ -82,7 +92,8 @@ def batches_of(sampler, batch_size):
 
 def train(model, dataset, arguments):
     torch.manual_seed(dist.get_rank())
-    optimizer = torch.optim.AdamW(model.parameters(), arguments.lr, fused=True)
+    trained = [p for p in model.parameters() if p.requires_grad]
+    optimizer = torch.optim.AdamW(trained, arguments.lr, fused=True)
     path = arguments.out / "checkpoint.pt"
     done = load_checkpoint(path, model, optimizer)
     parallel = DistributedDataParallel(model.train(), gradient_as_bucket_view=True)
@@ -97,7 +108,7 @@ def train(model, dataset, arguments):
         batch = dataset[indices].to(model.device)
         loss = parallel(input_ids=batch, labels=batch).loss
         loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimizer.step()
         if dist.get_rank() > 0:
             continue
@@ -124,8 +135,12 @@ def main():
     training = read_sequences(arguments.train, tokenizer)
     validation = read_sequences(arguments.valid, tokenizer)
     model = AutoModelForCausalLM.from_pretrained(arguments.model).to(device)
+    if arguments.lora_rank:
+        model = add_adapters(model, arguments.lora_rank)
     train(model, training, arguments)
     if dist.get_rank() == 0:
+        if arguments.lora_rank:
+            model = model.merge_and_unload()
         model.save_pretrained(arguments.out / "model")
         tokenizer.save_pretrained(arguments.out / "model")
         saved = AutoModelForCausalLM.from_pretrained(arguments.out / "model").to(device)

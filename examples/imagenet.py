@@ -1,12 +1,15 @@
 """Trains ResNet-50 on ImageNet with the settings of the Gossip-PGA paper (Chen et al. 2021).
 
-The paper used 32 hosts of 8 GPUs:
+The paper used 32 machines of 8 GPUs, with each machine as one node of the method. Set the same
+TACIT_SECRET on each machine, and run:
 
-    torchrun --nnodes 32 --nproc_per_node 8 --rdzv_backend c10d --rdzv_endpoint host1 \\
-        imagenet.py /data/imagenet
+    tacit launch --nnodes 32 --nproc-per-node 8 --rdzv-endpoint host1 --method gossip-pga \\
+        --share resnet50/checkpoint.pt imagenet.py /data/imagenet
 
-The ranks of a host average their gradients, and the method connects the hosts. This script
-has been tested only for a few steps on small data. Requires transformers and Pillow.
+With `--ranks-per-site 1`, each GPU is a node instead. After each epoch, the script evaluates and
+saves the averaged model. Repeat the command to resume from that; the method's schedule then starts
+again. This script has been tested only for a few steps on small data. Requires transformers and
+Pillow.
 """
 
 import argparse
@@ -35,11 +38,6 @@ def parse_arguments():
         help="directory with train/ and val/, each with one directory per class",
     )
     parser.add_argument(
-        "--method",
-        default="gossip-pga",
-        help="recipe, such as parallel, local, gossip or gossip-aga",
-    )
-    parser.add_argument(
         "--epochs", type=int, default=120, help="the learning rate drops after each quarter of them"
     )
     parser.add_argument("--batch-size", type=int, default=32, help="images per rank")
@@ -52,13 +50,6 @@ def parse_arguments():
         type=pathlib.Path,
         default="resnet50",
         help="directory for checkpoints and the model",
-    )
-    parser.add_argument(
-        "--resume",
-        type=int,
-        default=0,
-        metavar="EPOCH",
-        help="continue from one of the last two checkpoints",
     )
     return parser.parse_args()
 
@@ -150,6 +141,23 @@ def top1_accuracy(model, loader, device):
     return float(counts[0] / counts[1])
 
 
+def save_checkpoint(path, model, optimizer, epoch):
+    temporary = path.with_suffix(".tmp")
+    saved = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}
+    torch.save(saved, temporary)
+    temporary.replace(path)
+
+
+def load_checkpoint(path, model, optimizer):
+    """Returns the number of completed epochs."""
+    if not path.exists():
+        return 0
+    saved = torch.load(path, "cpu")
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    return saved["epoch"]
+
+
 def main():
     arguments = parse_arguments()
     device = torch.device(
@@ -174,27 +182,14 @@ def main():
         Subset(validation, range(rank, len(validation), dist.get_world_size())), **options
     )
 
+    set_seed(0)
     model = resnet50(len(training.classes)).to(device)
-    parallel, optimizer = torch.nn.parallel.DistributedDataParallel(model), make_optimizer(model)
-    checkpoints = [
-        arguments.out / f"checkpoint-{rank}-{epoch}.pt" for epoch in range(arguments.epochs + 1)
-    ]
-    saved = torch.load(checkpoints[arguments.resume], "cpu") if arguments.resume else {}
-    if saved:
-        model.load_state_dict(saved.pop("model"))
-        optimizer.load_state_dict(saved.pop("optimizer"))
-    site = tacit.torch.Site(
-        parallel,
-        optimizer,
-        tacit.Recipe(arguments.method, group_size=int(os.environ["LOCAL_WORLD_SIZE"])),
-        backend="torch",
-        batch_size=arguments.batch_size,
-        state=saved.get("site"),
-        steps=arguments.epochs * len(loader),
-        steps_per_epoch=len(loader),
-    )
+    optimizer = make_optimizer(model)
+    checkpoint = arguments.out / "checkpoint.pt"
+    done = load_checkpoint(checkpoint, model, optimizer)
+    parallel = torch.nn.parallel.DistributedDataParallel(model)
 
-    for epoch in range(arguments.resume, arguments.epochs):
+    for epoch in range(done, arguments.epochs):
         set_seed(epoch * dist.get_world_size() + rank)
         sampler.set_epoch(epoch)
         model.train()
@@ -204,30 +199,20 @@ def main():
             optimizer.zero_grad()
             loss = parallel(images.to(device, non_blocking=True), labels=labels.to(device)).loss
             loss.backward()
-            site.report_loss(loss)
             optimizer.step()
-        with site.shared_model():
-            torch.save(
-                {
-                    "model": model.state_dict(),
-                    "optimizer": optimizer.state_dict(),
-                    "site": site.state_dict(),
-                },
-                checkpoints[epoch + 1],
-            )
-            # This call returns once all ranks have saved.
+        with tacit.torch.averaged_model():
             accuracy = top1_accuracy(model, validation_loader, device)
-        if epoch > 1:
-            checkpoints[epoch - 1].unlink(missing_ok=True)
+            if rank == 0:
+                save_checkpoint(checkpoint, model, optimizer, epoch + 1)
         if rank == 0:
             print(
                 f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 accuracy {accuracy:.2%}",
                 flush=True,
             )
 
-    site.end()
-    if rank == 0:
-        model.save_pretrained(arguments.out / "model")
+    with tacit.torch.averaged_model():
+        if rank == 0:
+            model.save_pretrained(arguments.out / "model")
     dist.destroy_process_group()
 
 

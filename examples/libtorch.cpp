@@ -1,6 +1,6 @@
 // Trains a LibTorch model with a custom training loop.
 //
-//   tacit launch -n 4 -- ./libtorch gossip-pga
+//   tacit launch --nproc-per-node 4 --no-python ./libtorch gossip-pga
 #include <tacit/session.h>
 #include <torch/torch.h>
 

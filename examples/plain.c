@@ -1,7 +1,7 @@
 /* Linear regression with local SGD through the C API. The example computes gradients and updates itself, and
  * tacit averages the models every 10 steps.
  *
- *   tacit launch -n 4 -- ./plain
+ *   tacit launch --nproc-per-node 4 --no-python ./plain
  */
 #include <math.h>
 #include <stdio.h>

@@ -1,6 +1,6 @@
 // Logistic regression on plain arrays with tacit::Session.
 //
-//   tacit launch -n 4 -- ./points gossip-pga
+//   tacit launch --nproc-per-node 4 --no-python ./points gossip-pga
 #include <tacit/session.h>
 
 #include <array>

@@ -13,7 +13,7 @@ INCLUDE = pathlib.Path(__file__).parents[2] / "include" / "tacit"
 HEADERS = re.sub(
     r"/\*.*?\*/",
     "",
-    "".join((INCLUDE / name).read_text() for name in ("tacit.h", "device.h", "tunnel.h")),
+    "".join((INCLUDE / name).read_text() for name in ("tacit.h", "device.h", "job.h")),
     flags=re.DOTALL,
 )
 FUNCTIONS = dict(re.findall(r"\b(tacit_\w+)\((.*?)\);", HEADERS, re.DOTALL))
@@ -56,15 +56,26 @@ def test_enums_match(name, mirror):
 
 
 @pytest.mark.parametrize(
-    "name, mirror", [("tacit_storage", _callbacks.Storage), ("tacit_network", _callbacks.Network)]
+    "name, mirror",
+    [
+        ("tacit_tensor", _native.Tensor),
+        ("tacit_buffer", _callbacks.Buffer),
+        ("tacit_range", _callbacks.Range),
+        ("tacit_sparse_term", _callbacks.SparseTerm),
+        ("tacit_piece", _callbacks.Piece),
+        ("tacit_rows", _callbacks.Rows),
+        ("tacit_weight_decay", _callbacks.WeightDecay),
+        ("tacit_pass", _callbacks.Pass),
+    ],
 )
-def test_callbacks_match(name, mirror):
-    declared = [
-        (field, arguments.count(",") + 1)
-        for field, arguments in re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))
-    ]
-    assert declared == [
+def test_structs_match(name, mirror):
+    assert re.findall(r"(\w+)[,;]", body_of(name)) == [field for field, _ in mirror._fields_]
+
+
+def test_callbacks_match():
+    declared = re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of("tacit_storage"))
+    assert [(field, arguments.count(",") + 1) for field, arguments in declared] == [
         (field, len(kind._argtypes_))
-        for field, kind in mirror._fields_
+        for field, kind in _callbacks.Storage._fields_
         if hasattr(kind, "_argtypes_")
     ]

@@ -1,30 +1,23 @@
 """The public API: method classes, arguments, exceptions, logging and `Session`."""
 
 import array
-import concurrent.futures
 import dataclasses
 import inspect
 import json
 import os
-import pathlib
 import re
-import signal
 import socket
 import subprocess
 import sys
-import time
 
 import numpy
 import pytest
-import torch
-import torch.distributed as dist
 
 import job
 import tacit.torch
 from tacit import _methods
-from tacit._ffi import _arrays, _callbacks, _native
-from tacit.torch._device import _binder, _group
-from training import Run, make_model, make_optimizer, recorded_warnings
+from tacit._ffi import _arrays, _native
+from training import recorded_warnings
 
 # Each class with its recipe and another value for each of its fields.
 METHODS = {
@@ -125,14 +118,11 @@ def test_recipe_overrides_its_base():
 
 
 def test_misspelled_and_positional_arguments_raise():
-    model = make_model()
     for call in (
         lambda: tacit.LocalSGD(8),
         lambda: tacit.DiLoCo(perod=8),
         lambda: tacit.Session(min_rank=2),
         lambda: tacit.Session(tacit.LocalSGD),
-        lambda: Run("local", step=5),
-        lambda: tacit.torch.Site(model, make_optimizer(model), "local", 5),
     ):
         with pytest.raises(TypeError):
             call()
@@ -150,6 +140,7 @@ def test_invalid_methods_raise_config_error():
 def connect_to_a_missing_rank():
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
+    variables = os.environ.copy()
     os.environ.clear()
     session = tacit.Session(
         "local", backend=f"tcp(rank=0, nodes=2, master=localhost, port={port}, start_timeout_s=1)"
@@ -157,10 +148,11 @@ def connect_to_a_missing_rank():
     session.bind(tacit.Role.PARAMETERS, [array.array("f", [1])])
     with pytest.raises(tacit.TimeoutError):
         session.start()
+    os.environ.update(variables)
 
 
 def test_a_missing_rank_raises_timeout_error():
-    job.run("api_test.connect_to_a_missing_rank", 1)
+    job.run(connect_to_a_missing_rank, 1)
 
 
 def test_public_docstrings_describe_all_arguments():
@@ -226,13 +218,6 @@ def run_script(script):
     return done.stderr
 
 
-def test_profiler_traces_label_communication():
-    run = Run("local")
-    with run.site, torch.profiler.profile() as profile:
-        run.train(1)
-    assert "tacit" in {event.name for event in profile.events()}
-
-
 def test_warnings_are_visible_without_logging_configuration():
     assert re.match(
         "tacit: .*in place",
@@ -248,137 +233,43 @@ for _ in range(40):  # without an update
     )
 
 
-def test_an_open_site_patches_nothing_in_pytorch_but_the_grad_scaler():
-    stderr = run_script("""
-import inspect, sys, torch, torch.distributed as dist
-
-def snapshot():
-    modules = [module for name, module in list(sys.modules.items())
-               if name.split(".")[0] == "torch"]
-    classes = [value for module in modules for value in vars(module).values()
-               if issubclass(type(value), type)]
-    return {(id(owner), name): value for owner in modules + classes
-            for name, value in vars(owner).items()
-            if callable(value) or type(value) in (property, classmethod, staticmethod)}
-
-dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-before = snapshot()
-import tacit.torch
-tacit.torch.Site(model, optimizer, batch_size=1, backend="torch").end()
-after = snapshot()
-assert all(after.get(key) is value for key, value in before.items())
-site = tacit.torch.Site(model, optimizer, batch_size=1, backend="torch")
-model(torch.ones(2)).sum().backward()
-optimizer.step()
-after = snapshot()
-changed = [key[1] for key, value in before.items() if after.get(key) is not value]
-added = [key[1] for key, value in after.items()
-         if inspect.isfunction(value) and value.__module__.startswith("tacit")]
-assert changed == added == ["_maybe_opt_step"], (changed, added)
-dist.destroy_process_group()
-""")
-    assert "without having called end()" in stderr
-
-
 @pytest.mark.parametrize("program_exists", [True, False])
 def test_end_writes_the_report_or_warns(tmp_path, monkeypatch, program_exists):
     if not program_exists:
         monkeypatch.setattr(_native, "PROGRAM", tmp_path / "missing")
         monkeypatch.setenv("TACIT_PROGRAM", str(tmp_path / "missing"))
     with recorded_warnings() as messages:
-        Run("auto", output_dir=tmp_path).train(1).end()
-    assert pathlib.Path(tmp_path, "report.html").exists() == program_exists
+        session = tacit.Session("local", output_dir=tmp_path)
+        session.bind(tacit.Role.PARAMETERS, [array.array("f", [1])])
+        session.start()
+        session.begin_step(0.1)
+        session.end_step()
+        session.end()
+    assert (tmp_path / "report.html").exists() == program_exists
     assert any("could not write the report" in message for message in messages) != program_exists
 
 
-def test_explicit_master_weights_are_validated():
-    model = make_model().bfloat16()
-    weight = model[0].weight
-    for mapping, message in (
-        ({weight: weight.detach().float() + 1}, "0.weight"),
-        ({weight: torch.zeros(3)}, "0.weight"),
-        ({weight.detach(): weight.detach().float()}, "trainable parameter"),
-    ):
-        with pytest.raises(tacit.ConfigError, match=message):
-            Run("local", model, master_weights=mapping)
-    stale = {weight: weight.detach().float()}  # which this optimizer does not update
-    with pytest.raises(tacit.ConfigError, match="update the mapping"):
-        weight.grad = torch.ones_like(weight)
-        Run("local", model, master_weights=stale).optimizer.step()
+def test_rebinding_an_array_instead_of_updating_it_warns():
+    weights = numpy.ones(4)
+    session = tacit.Session("local")
+    session.bind(tacit.Role.PARAMETERS, [weights])
+    session.start()
+    with recorded_warnings() as messages:
+        for _ in range(40):
+            if session.begin_step(0.1):
+                weights = weights - 0.1
+                session.end_step()
+    session.end()
+    assert any("in place" in message for message in messages)
 
 
-def test_a_signal_cannot_skip_a_callback(monkeypatch):
-    # Not contiguous, so it needs callbacks.
-    model, writes = torch.nn.Conv2d(2, 2, 3).to(memory_format=torch.channels_last), []
-    read, write = _binder.Storage.read, _binder.Storage.write
-    monkeypatch.setattr(
-        _binder.Storage,
-        "read",
-        lambda *args: (armed and signal.raise_signal(signal.SIGINT), read(*args))[1],
-    )
-    monkeypatch.setattr(
-        _binder.Storage, "write", lambda *args: writes.append(armed) or write(*args)
-    )
-    armed = False
-    site = Run("local", model).site
-    armed = True
-    with pytest.raises(KeyboardInterrupt):
-        site.session.average_model()
-    site.close()
-    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    assert any(writes)
-    with _callbacks.deferring_signals():  # no second interrupt is left pending
-        pass
+def bind_a_jax_array():
+    import jax.numpy
+
+    with pytest.raises(tacit.ConfigError, match="immutable"):
+        tacit.Session("local").bind(tacit.Role.PARAMETERS, {"w": jax.numpy.zeros(8)})
 
 
-def evaluate_in_inference_mode():
-    run = Run("local", make_model(norm=True), backend="torch")
-    for step in range(8):
-        run.train(1)
-        with torch.inference_mode(step == 0), run.site.shared_model():
-            pass
-    return run.end()
-
-
-def test_averaging_in_inference_mode_does_not_break_later_steps():
-    first, second = job.run("api_test.evaluate_in_inference_mode", 2)
-    assert first == second
-
-
-def lose_a_peer_of_a_process_group():
-    run = Run("parallel", backend="torch")
-    dist.barrier()
-    if dist.get_rank() == 1:
-        pathlib.Path("1.json").write_text("[null]")
-        os.kill(os.getpid(), signal.SIGKILL)
-    with pytest.raises(tacit.PeerLostError):
-        run.train(1)
-
-
-def test_a_lost_peer_of_a_process_group_raises_peer_lost_error():
-    job.run("api_test.lose_a_peer_of_a_process_group", 2, flags=("--min-ranks", "1"))
-
-
-def lose_a_peer_during_a_send():
-    dist.init_process_group("gloo")
-    network = _group._Network()
-    data = torch.zeros(1 << 26, dtype=torch.uint8)  # more than the sockets can buffer
-    pids = [None, None]
-    dist.all_gather_object(pids, os.getpid())
-    if dist.get_rank() == 1:
-        pathlib.Path("1.json").write_text("[null]")
-        _receiving = network._group.recv([data], 0, 0)
-        os.kill(os.getpid(), signal.SIGSTOP)
-    time.sleep(0.5)
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        status = pool.submit(network.send, 1, data.data_ptr(), len(data))
-        time.sleep(0.5)
-        os.kill(pids[1], signal.SIGKILL)
-        network.abort()
-    assert status.result() == _group.Status.PEER_LOST
-
-
-def test_an_abort_ends_a_send_that_a_lost_peer_has_interrupted():
-    job.run("api_test.lose_a_peer_during_a_send", 2, flags=("--min-ranks", "1"))
+@pytest.mark.full
+def test_jax_arrays_are_rejected():
+    job.run(bind_a_jax_array, 1)

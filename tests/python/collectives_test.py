@@ -1,191 +1,305 @@
-"""Collective calls that only some ranks make: an error if the others never will, a warning if they
-may be slow.
-"""
+"""Tests the process groups that span sites, and the parser of their messages."""
 
+import concurrent.futures
+import datetime
 import os
-import pathlib
-import re
+import random
+import socket
+import struct
 import time
 
+import hypothesis
 import pytest
 import torch
+import torch.distributed as dist
+from hypothesis import strategies
 
+import devices
 import job
-import tacit.torch
-from training import make_site
+import launch
+from tacit.torch._intercept._training import Training
+from tacit.torch._job._channel import Channel, wait
 
-BACKENDS = ["tcp", "torch"]
-
-
-def run_script(scripts, backend, method="local", **settings):
-    """Run this rank's script, and return its error or "".
-
-    An action is a name, a step count or [step count, pause].
-    """
-    model = torch.nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    try:
-        for action in scripts[int(os.environ["RANK"])]:
-            if action == "start":
-                site = make_site(model, optimizer, method, backend=backend, **settings)
-            elif action == "averaged":
-                with site.shared_model():
-                    pass
-            elif action == "load":
-                site.session.save(path := f"state-{site.rank}")
-                site.session.load(path)
-            elif action == "end":
-                site.end()
-            elif action == "record stderr":
-                os.dup2(os.open("stderr", os.O_CREAT | os.O_WRONLY | os.O_APPEND), 2)
-            elif action == "await warning":
-                while "tacit: warning" not in (
-                    pathlib.Path("stderr").read_text() if os.path.exists("stderr") else ""
-                ):
-                    time.sleep(0.05)
-            elif action == "return stderr":
-                return pathlib.Path("stderr").read_text()
-            else:
-                count, pause = action if isinstance(action, list) else (action, 0)
-                for _ in range(count):
-                    model(torch.randn(2, 4)).square().mean().backward()
-                    optimizer.step()
-                    optimizer.zero_grad()
-                    time.sleep(pause)
-    except tacit.Error as error:
-        return str(error)
-    return ""
+DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
+SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]
+OPERATIONS = [
+    *("all_reduce", "reduce", "broadcast", "all_gather", "all_gather_into_tensor", "gather"),
+    *("scatter", "reduce_scatter_tensor", "all_gather_object", "broadcast_object_list", "barrier"),
+    "all_to_all_single",
+]
+fuzz = hypothesis.settings(deadline=None, database=None, max_examples=300)
+json_values = strategies.recursive(
+    strategies.none() | strategies.integers() | strategies.text(), strategies.lists, max_leaves=8
+)
 
 
-def run(backend, *scripts, **settings):
-    return job.run(
-        "collectives_test.run_script",
-        ranks=len(scripts),
-        timeout=90,
-        scripts=scripts,
-        backend=backend,
-        **settings,
-    )
-
-
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_call_fails_on_all_ranks_when_the_others_are_in_end(backend):
-    for error in run(
-        backend, ["start", 20, "averaged", "end"], ["start", 20, "end"], ["start", 20, "end"]
-    ):
-        assert "averaging the model after step 20 on rank 0 cannot complete" in error
-        assert re.search(r"(ranks 1 and 2|rank [12]) reached end\(\)", error)
-        assert "call end() on all ranks first" in error
-
-
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_call_fails_when_another_rank_blocks_in_its_next_round(backend):
-    for error in run(
-        backend, ["start", 20, "end"], ["start", 10, "load", 10, "end"], method="parallel"
-    ):
-        assert (
-            "loading a state after step 10 on rank 1 cannot complete: rank 0 continued training"
-            in error
-        )
-
-
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_different_calls_fail(backend):
-    for error in run(backend, ["start", 3, "averaged", "end"], ["start", 3, "load", "end"]):
-        assert "after step 3" in error and "made a different collective call" in error
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_same_call_after_different_steps_fails(backend):
-    for error in run(backend, ["start", 2, "averaged", "end"], ["start", 3, "averaged", "end"]):
-        assert "averaging the model after step" in error and "cannot complete" in error
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_call_fails_while_another_rank_makes_local_steps(backend):
-    errors = run(
-        backend, ["start", 10, "averaged"], ["start", [400, 0.01], "end"], schedule="every(100000)"
-    )
-    for error in errors:
-        assert (
-            "averaging the model after step 10 on rank 0 cannot complete: rank 1 continued training"
-            in error
-        )
-
-
-@pytest.mark.full
-def test_elastic_job_continues_without_the_rank_that_called_alone():
-    errors = run(
-        "tcp(min_ranks=2)",
-        ["start", 20, "end"],
-        ["start", 10, "averaged"],
-        ["start", 20, "end"],
-        method="parallel",
-    )
-    assert errors[0] == errors[2] == ""
-    assert "averaging the model after step 10 on rank 1 cannot complete" in errors[1]
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(
-    "backend, before, after, call",
-    [
-        ("tcp", [], ["start", 10, "end"], "initialization"),
-        *(
-            (backend, ["start", 10], ["averaged", 2, "end"], "averaging the model after step 10")
-            for backend in BACKENDS
+def random_collective(choices, ranks, group):
+    """Return its name and its outputs. Small integers make the order of a sum irrelevant."""
+    name, dtype, shape, root = map(choices.choice, (OPERATIONS, DTYPES, SHAPES, ranks))
+    ops = ["SUM", "PRODUCT", "MIN", "MAX", *(["BAND", "BOR", "BXOR"] * (dtype == torch.int64))]
+    op = getattr(dist.ReduceOp, choices.choice(ops))
+    if name == "reduce_scatter_tensor" and torch.__version__ < "2.13":
+        op = dist.ReduceOp.SUM  # the Gloo backend of PyTorch 2.6 ignores any other
+    options = {"group": group, "async_op": choices.random() < 0.3}
+    if dist.get_rank() not in ranks:
+        return name, []
+    is_root = dist.get_rank() == root
+    own, *each = torch.randint(4, (1 + len(ranks), *shape)).to(devices.current, dtype)
+    own, each, flat = own.clone(), [one.clone() for one in each], torch.stack(each).flatten()
+    objects = ["x" * dist.get_rank()] * len(ranks)
+    calls = {
+        "all_reduce": lambda: dist.all_reduce(own, op, **options),
+        "reduce": lambda: dist.reduce(own if is_root else own.clone(), root, op, **options),
+        "broadcast": lambda: dist.broadcast(own, root, **options),
+        "all_gather": lambda: dist.all_gather(each, own, **options),
+        "all_gather_into_tensor": lambda: dist.all_gather_into_tensor(
+            flat, own.view(-1), **options
         ),
-        *((backend, ["start", 10], ["end"], "end()") for backend in BACKENDS),
+        "gather": lambda: dist.gather(own, each if is_root else None, root, **options),
+        "scatter": lambda: dist.scatter(own, each if is_root else None, root, **options),
+        "reduce_scatter_tensor": lambda: dist.reduce_scatter_tensor(
+            own.view(-1), flat, op, **options
+        ),
+        "all_gather_object": lambda: dist.all_gather_object(objects, objects[0], group),
+        "broadcast_object_list": lambda: dist.broadcast_object_list(objects, root, group),
+        "all_to_all_single": lambda: dist.all_to_all_single(flat, flat.clone(), **options),
+        "barrier": lambda: dist.barrier(**options),
+    }
+    if work := calls[name]():
+        work.wait()
+    return name, [
+        objects,
+        *(hash(one.cpu().double().numpy().tobytes()) for one in (own, flat, *each)),
+    ]
+
+
+def random_collectives(count):
+    torch.manual_seed(dist.get_rank())
+    choices = random.Random(0)
+    groups = [([0, 1, 2, 3, 4], None)] * 3
+    groups += [(ranks, dist.new_group(ranks)) for ranks in ([1, 4], [0, 1], [1, 2, 3, 4])]
+    return [random_collective(choices, *choices.choice(groups)) for _ in range(count)]
+
+
+def test_generated_collectives_give_the_results_of_gloo():
+    expected = launch.run_with_gloo(random_collectives, 5, count=200)
+    assert {name for name, _ in expected[0]} == set(OPERATIONS)
+    assert launch.run(random_collectives, (2, 1, 2), count=200) == expected
+
+
+def unusual_collectives():
+    rank = dist.get_rank()
+    transposed = torch.arange(6.0).view(2, 3).add(rank).t()
+    dist.all_reduce(transposed, dist.ReduceOp.AVG)
+    weight = torch.nn.Parameter(torch.full((1,), 1.0 + rank))
+    dist.broadcast(weight, 1)
+    with torch.inference_mode():
+        flags = torch.tensor([rank == 1, False])
+    dist.all_reduce(flags, async_op=True).get_future().wait()
+    dist.all_reduce(torch.empty(0))
+    group = dist.new_group()
+    total = torch.ones(1)
+
+    def reduce_in_thread():  # as for an asynchronous checkpoint
+        if rank == 1:
+            job.await_event("barrier")
+        dist.all_reduce(total, group=group)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        reduction = pool.submit(reduce_in_thread)
+        dist.barrier()
+        job.announce("barrier")
+        reduction.result()
+    backend = dist.get_backend()
+    dist.destroy_process_group()
+    return transposed[:, 0].tolist(), weight.item(), flags.tolist(), total.item(), backend
+
+
+def test_supports_views_parameters_and_other_threads():
+    assert launch.run(unusual_collectives) == 2 * [[[0.5, 1.5, 2.5], 2, [True, False], 2, "gloo"]]
+
+
+def other_calls():
+    """Use what libraries call, beside the plain collectives."""
+    from torch.distributed import _functional_collectives as functional
+    from torch.distributed.nn.functional import all_gather
+
+    dist.destroy_process_group()
+    dist.set_debug_level(dist.DebugLevel.DETAIL)
+    dist.init_process_group("cpu:gloo", **new_store())
+    dist.set_debug_level(dist.DebugLevel.OFF)
+    group = dist.new_group(backend="gloo")
+    rank = dist.get_rank()
+    values = torch.tensor([1.0 + rank], requires_grad=True)
+    weighted = torch.cat(all_gather(values, group)) * torch.tensor([1, 2, 3])
+    (gradient,) = torch.autograd.grad(weighted.sum(), values)
+    uneven = torch.empty(3 * (1 + rank))
+    dist.all_to_all_single(uneven, torch.arange(6.0) + rank, 3 * [1 + rank], [1, 2, 3], group)
+    tensors = [torch.ones(1), torch.full((2,), 1.0 + rank)]
+    with dist._coalescing_manager(group):
+        for tensor in tensors:
+            dist.all_reduce(tensor, group=group)
+    work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
+    work.wait(datetime.timedelta(seconds=60))
+    dist.monitored_barrier(group)
+    tensors += [torch.tensor([1.0 + rank]) for _ in range(5)]
+    group.broadcast(tensors[2], 1).wait()
+    group.allreduce(tensors[3], op=dist.ReduceOp.MAX).wait()
+    group.allgather(tensors[4:], torch.tensor([2.0 * rank])).wait()
+    tensors += [gradient, uneven, *work.get_future().wait()]
+    tensors += [functional.all_reduce(values.detach(), "sum", group) + 0]
+    return [
+        [tensor.tolist() for tensor in tensors],
+        group._get_backend(torch.device("cpu")).size(),
+        group._get_backend(torch.device("cpu")).options._timeout.total_seconds(),
+        work.is_completed(),
+        dist.get_backend_config(),
+    ]
+
+
+def new_store():
+    rank, size = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE"))
+    return {"store": dist.FileStore("store", size), "rank": rank, "world_size": size}
+
+
+def test_the_rest_of_a_group_behaves_like_gloo():
+    assert launch.run(other_calls, (1, 2)) == launch.run_with_gloo(other_calls, 3)
+
+
+def split_bound_group():
+    dist.destroy_process_group()
+    device = torch.device(devices.current.type, devices.current.index or 0)
+    dist.init_process_group(devices.backend(device), **new_store(), device_id=device)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
+    groups = [dist.split_group(split_ranks=one) for one in ([[0, 1], [2, 3]], [[0, 2], [1, 3]])]
+    sums = [torch.tensor(dist.get_rank()).to(device) for _ in groups]
+    for total, group in zip(sums, groups):
+        dist.all_reduce(total, group=group)
+    for group in (dist.group.WORLD, model.process_group, *groups):
+        assert group.bound_device_id == device
+    return list(map(int, sums))
+
+
+def check_bound_groups(device):
+    assert launch.run(split_bound_group, (2, 2), device=device) == [[1, 2], [1, 4], [5, 2], [5, 4]]
+
+
+@pytest.mark.skipif(torch.__version__ < "2.15", reason="device_id must be an accelerator")
+def test_groups_inherit_the_device_and_can_be_split():
+    check_bound_groups("cpu")
+
+
+def wait_with_own_timeout(case):
+    """Wait for longer than the default group allows."""
+    dist.barrier()
+    dist.destroy_process_group()
+    dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=4))
+    hours = datetime.timedelta(hours=2)
+    patient = dist.new_group(timeout=hours)
+    model = torch.nn.Linear(1, 1)
+    if case == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(model, process_group=patient)
+    elif case == "extended":
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(3):
+        if case == "extended" and step == 1:
+            dist.distributed_c10d._set_pg_timeout(hours)
+        time.sleep(5 * (dist.get_rank() == 0 and step == 1))
+        if case == "group":
+            dist.barrier(patient)
+        elif case == "call":
+            dist.monitored_barrier(timeout=hours)
+        else:
+            model(torch.ones(1)).backward()
+            optimizer.step()
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["ddp", *(pytest.param(one, marks=pytest.mark.full) for one in ("group", "call", "extended"))],
+)
+def test_a_wait_has_the_timeout_of_its_group_or_call(case):
+    # Within a site, the Gloo backend of PyTorch 2.6 ignores a new timeout.
+    machines = (1, 1) if torch.__version__ < "2.13" else (2, 1)
+    launch.run(wait_with_own_timeout, machines, {"method": "parallel"}, case=case)
+
+
+def disagree(case):
+    is_first = dist.get_rank() == 0
+    if case == "size":
+        dist.all_reduce(torch.ones(1 + is_first))
+    elif case == "exit" and is_first:
+        dist.barrier()
+    elif case == "exception" and not is_first:
+        raise KeyError("label")
+    elif case == "send":
+        (dist.send if is_first else dist.recv)(torch.ones(1), int(is_first))
+    elif case == "batched send":
+        operation = dist.P2POp(dist.isend if is_first else dist.irecv, torch.ones(1), int(is_first))
+        dist.batch_isend_irecv([operation])
+    elif case == "timeout":
+        dist.destroy_process_group()
+        dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
+        if not is_first:
+            Training.current.collectives.network.check(job.TIMEOUT_S)
+        dist.barrier()
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("size", "all_reduce (SUM) of 2 torch.float32 at collectives_test.py:"),
+        ("exit", "has reached the end of the script"),
+        ("exception", "label"),
+        ("send", "not supported in a process group that spans sites"),
+        ("batched send", "not supported in a process group that spans sites"),
+        ("timeout", "has not reached barrier"),
     ],
 )
-def test_slow_rank_is_named_in_a_warning_and_the_run_completes(backend, before, after, call):
-    output, *errors = run(
-        backend,
-        ["record stderr", *before, *after, "return stderr"],
-        [*before, *after],
-        [*before, "await warning", *after],
-    )
-    assert errors == ["", ""]
-    assert (
-        f"tacit: warning: rank 0: {call} has waited" in output
-        and "for rank 2 and keeps waiting" in output
-    )
+def test_all_ranks_report_the_cause_of_a_failure(case, message):
+    for rank in launch.attempt(disagree, case=case):
+        assert message in rank["error"]
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_end_does_not_warn_while_another_rank_trains(backend):
-    output, error = run(
-        backend,
-        ["record stderr", "start", 10, "end", "return stderr"],
-        ["start", [110, 0.1], "end"],
-    )
-    assert error == "" and "tacit: warning" not in output
+@fuzz
+@hypothesis.given(
+    strategies.lists(
+        strategies.tuples(strategies.lists(json_values), strategies.binary()), max_size=3
+    ),
+    strategies.integers(1, 40),
+)
+def test_messages_survive_any_fragmentation(messages, size):
+    one, other = socket.socketpair()
+    with one, other:
+        channel = Channel(one)
+        for message in messages:
+            channel.post(*message)
+        one.shutdown(socket.SHUT_WR)
+        received = []
+        while fragment := other.recv(size):
+            other.sendall(fragment)
+            channel.pump()
+            while channel.has_message:
+                received.append(channel.take())
+                channel.pump()
+    assert received == messages
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_slow_rank_is_not_judged_by_its_position_in_an_earlier_run(backend):
-    first_run = ["start", 20, "end"]
-    assert run(
-        backend,
-        [*first_run, "start", 1, "averaged", "end"],
-        [*first_run, "start", [1, 2.5], "averaged", "end"],
-    ) == ("", "")
-
-
-def start_with_own_method(methods, backend):
-    return run_script([["start", 1]] * len(methods), backend, methods[int(os.environ["RANK"])])
-
-
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_configuration_mismatch_names_the_ranks(backend):
-    methods = [f'schedule = "every({period})"' for period in (4, 4, 8)]
-    for error in job.run(
-        "collectives_test.start_with_own_method", ranks=3, methods=methods, backend=backend
-    ):
-        assert re.search(
-            r"`schedule` is every\(\S*4\) on ranks 0 and 1 and every\(\S*8\) on rank 2", error
-        )
+@fuzz
+@hypothesis.given(
+    strategies.integers(0, 40) | strategies.integers(0, 2**32 - 1),
+    strategies.integers(0, 2**64 - 1),
+    strategies.binary() | strategies.text('[]{}",:1e').map(str.encode),
+)
+@hypothesis.example(50_000, 0, 50_000 * b"[")
+def test_garbage_only_closes_a_channel(header_size, payload_size, data):
+    one, other = socket.socketpair()
+    with one, other:
+        other.sendall(struct.pack("<IQ", header_size, payload_size) + data)
+        other.close()
+        channel = Channel(one)
+        while not channel.is_closed:
+            wait([channel])
+            if channel.has_message:
+                assert isinstance(channel.take()[0], list)

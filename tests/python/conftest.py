@@ -22,8 +22,8 @@ if (torch := importlib.util.find_spec("torch")) and torch.origin.startswith("/us
 # Otherwise, a check for CUDA in the fork server would make it unusable in the ranks.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
-# Ray lowers its workers' priority, so they would starve beside other tests.
-os.environ.setdefault("RAY_worker_niceness", "0")
+# The tests share the cores.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 # A background job inherits SIGINT as ignored and passes that on, so its ranks would never raise
 # KeyboardInterrupt.
@@ -43,11 +43,3 @@ def pytest_runtest_setup(item):
         importlib.import_module("torch").cpu.Stream, "record_event"
     ):
         pytest.skip("this PyTorch cannot run fully_shard on the CPU")
-
-
-@pytest.fixture
-def cluster(tmp_path):
-    from sites import Cluster  # it reads the variables above
-
-    with Cluster(tmp_path) as result:
-        yield result

@@ -1,4 +1,4 @@
-"""Runs sites and drop-in jobs on an accelerator: that of strict_device.py, or `--device`."""
+"""Runs jobs on an accelerator: that of strict_device.py, or `--device`."""
 
 import concurrent.futures
 import functools
@@ -9,28 +9,26 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
+import collectives_test
 import devices
-import drop_in
-import drop_in_collectives_test
-import drop_in_training_test
 import job
-import sites
+import launch
 import strict_device
 import tacit.torch
+import training_test
+import update_rule_test
+from master_weights_test import MasterSGD
 from tacit import selftest
 from tacit.torch._device import _staging, _streams
 from tacit.torch._device._kernels import TensorKernels
 from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._device._terms import Term
 from tacit.torch._replica._ranks import Leader
-from tacit.torch._sites._sharded import ShardedState
+from tacit.torch._sync._sharded import ShardedState
+from training import Weights, machine, rank, take_step, values_of
 
-DDP = {"ranks": 2, "parallel": "ddp"}
-FSDP = {"ranks": 2, "parallel": "fsdp"}
-MASTERS = DDP | {"dtype": "bfloat16", "masters": True}
-# A few steps reduce the loss from 10 to about 1. The stand-in takes much longer than the CPU.
-QUICK = {"target_mean": 3, "lr": 0.02, "one_cycle": False, "heartbeat_timeout_s": 20}
 full = functools.partial(pytest.param, marks=pytest.mark.full)
 
 
@@ -51,65 +49,85 @@ def strict(device):
     return device
 
 
-def run(function, device, ranks=1, **arguments):
-    return job.run(f"device_test.{function.__name__}", ranks, device=device, **arguments)
+def run(function, device, **arguments):
+    return job.run(function, 1, device=device, **arguments)[0]
 
 
-def check_two_sites(cluster, **options):
-    """Check that two sites learn, and that all their ranks end with a bitwise identical model."""
-    options |= QUICK | {"steps": 20, "min_sites": 2, "batch": "grow"}
-    both = [cluster.add(name, **options) for name in "ab"]
-    cluster.results(both, 120)
-    checksums = {result["checksum"] for site in both for result in site.result()}
-    assert len(checksums) == 1, "the models differ"
-    cluster.check_shared_models()
-    for site in both:
-        assert site.recent("loss")[-1]["loss"] < 0.5 * site.first_loss, "the loss stays high"
+def fit(is_sharded=False, has_masters=False, offloads=False):
+    """Return the first and the last loss, and the averaged model.
+
+    `offloads` keeps the master weights or the shards in host memory.
+    """
+    device = devices.current
+    dtype = torch.bfloat16 if has_masters else torch.float32
+    torch.manual_seed(0)
+    layers = torch.nn.Linear(16, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 4)
+    model = torch.nn.Sequential(*layers).to(device, dtype)
+    if is_sharded:
+        from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
+
+        names = "replicate", "shard"
+        mesh = dist.device_mesh.init_device_mesh(device.type, (2, 2), mesh_dim_names=names)
+        policy = CPUOffloadPolicy(pin_memory=False) if offloads else OffloadPolicy()
+        fully_shard(model, mesh=mesh, offload_policy=policy)
+    else:
+        model = DistributedDataParallel(model)
+    if has_masters:
+        optimizer = MasterSGD(model, "attributes", "cpu" if offloads else device)
+    else:
+        optimizer = torch.optim.AdamW(model.parameters(), 0.02)
+    torch.manual_seed(rank())
+    losses = []
+    for _ in range(20):
+        inputs = torch.randn(16, 16).to(device, dtype)
+        optimizer.zero_grad()
+        losses.append((model(inputs) - inputs[:, :4] - 3).float().square().mean())
+        losses[-1].backward()
+        optimizer.step()
+    with tacit.torch.averaged_model():
+        weights = torch.nn.ParameterList(one.detach().to(device) for one in model.parameters())
+        return losses[0].item(), losses[-1].item(), values_of(weights)
+
+
+def check_one_model(results):
+    for first_loss, last_loss, values in results:
+        assert values == results[0][2], "the models differ"
+        assert last_loss < 0.5 * first_loss, "the loss stays high"
 
 
 @pytest.mark.parametrize(
-    "options",
+    ("method", "options"),
     [
-        pytest.param(DDP | {"batch_norm": True}, id="ddp"),
-        pytest.param(FSDP, id="fsdp"),
-        pytest.param(MASTERS | {"offloads": True}, id="offloaded masters"),
-        full(MASTERS, id="masters"),
-        full(FSDP | {"offloads": True}, id="offloaded fsdp"),
-        full(DDP | {"state_location": "host"}, id="state on the host"),
-        full(DDP | {"method": "parallel"}, id="gradients"),
-        full(FSDP | {"method": "parallel"}, id="sharded gradients"),
-        full(MASTERS | {"method": "local", "offloads": True}, id="local"),
+        pytest.param("auto", {}, id="ddp"),
+        pytest.param("auto", {"is_sharded": True}, id="fsdp"),
+        pytest.param("auto", {"has_masters": True, "offloads": True}, id="offloaded masters"),
+        full("auto", {"has_masters": True}, id="masters"),
+        full("auto", {"is_sharded": True, "offloads": True}, id="offloaded fsdp"),
+        full("parallel", {"is_sharded": True}, id="sharded gradients"),
+        full("local", {"has_masters": True, "offloads": True}, id="local"),
     ],
 )
-def test_two_sites_learn_one_model(cluster, device, options):
-    check_two_sites(cluster, device=device, **options)
+def test_two_sites_learn_one_model(device, method, options):
+    flags = {"method": launch.planned({"bits": 2}) if method == "auto" else method}
+    machines = (2, 2) if options.get("is_sharded") else (2, 1)
+    check_one_model(launch.run(fit, machines, flags, device=device, **options))
 
 
-@pytest.mark.parametrize("options", [{}, full(DDP), full(FSDP)], ids=["one rank", "ddp", "fsdp"])
-def test_a_site_resumes_from_a_checkpoint_and_another_joins(cluster, device, options):
-    cluster.options |= QUICK | {"device": device, "save_every": 5}
-    first = cluster.add("a", **options)
-    sites.wait_until(lambda: len(first.recent("loss")) > 5, 60, cluster.describe)
-    first.kill()
-    untrained_loss = first.first_loss
-    saved = torch.load(first.directory / "checkpoint.pt")["site"]
-    second = cluster.add("b", **options)
-    cluster.await_training(first.start(), second)
-    for site in (first, second):
-        assert site.first_loss < 0.5 * untrained_loss
-        assert site.recent("samples")[0]["samples"] >= saved["samples"]
-    cluster.finish(first, second)
+def fit_on_the_first_device(device):
+    return launch.run_rank(job.name_of(fit), device="cpu" if machine() else device)["result"]
 
 
 @pytest.mark.full
-def test_sites_on_the_device_and_on_the_cpu_share_one_model(cluster, device):
-    both = [cluster.add("a", device=device), cluster.add("b")]
-    cluster.await_training(*both)
-    sites.wait_until(cluster.check_shared_models, 60, cluster.describe)
-    cluster.finish(*both)
+def test_sites_on_the_device_and_on_the_cpu_share_one_model(device):
+    flags = {"method": launch.planned({"bits": 2})}
+    check_one_model(launch.run_ranks(fit_on_the_first_device, (1, 1), flags, device=device))
 
 
-def train_with_defect(defect, **options):
+def test_rounds_follow_the_reference(device):
+    update_rule_test.check_rounds("adam", period=2, group_size=10, machines=[1, 1], device=device)
+
+
+def fit_with_defect(defect):
     new_groups = dist.new_subgroups_by_enumeration
     uploaded = Term.uploaded
     patches = {
@@ -118,46 +136,43 @@ def train_with_defect(defect, **options):
         "wrong device": (Term, "uploaded", lambda term, _: uploaded(term, "strict:0")),
     }
     with mock.patch.object(*patches[defect]):
-        return sites.train(**options)
+        return fit()
 
 
 @pytest.mark.parametrize(
-    ("defect", "options", "message"),
+    ("defect", "machines", "message"),
     [
-        ("cpu tensor", DDP, "No backend type associated with device type cpu"),
-        ("missing wait", {}, "the models differ"),
-        ("wrong device", {}, "uses strict:0"),
+        ("cpu tensor", (2, 1), "No backend type associated with device type cpu"),
+        ("missing wait", (1, 1), "models differ"),
+        ("wrong device", (1, 1), "uses strict:0"),
     ],
     ids=["cpu tensor", "missing wait", "wrong device"],
 )
-def test_a_planted_defect_fails(cluster, strict, defect, options, message):
-    program = "device_test.train_with_defect"
-    with pytest.raises(AssertionError) as failure:
-        check_two_sites(cluster, device=strict, program=program, defect=defect, **options)
-    assert message in str(failure.value) + "".join(site.output for site in cluster.sites.values())
+def test_an_injected_defect_fails(strict, defect, machines, message):
+    flags = {"method": launch.planned({"bits": 2})}
+    with pytest.raises(AssertionError, match=message):
+        check_one_model(launch.run(fit_with_defect, machines, flags, device=strict, defect=defect))
 
 
-def save_on_the_host(device):
-    device = devices.select(device)
-    dist.init_process_group(devices.backend(device))
+def save_on_the_host():
     torch.__future__.set_swap_module_params_on_conversion(True)  # keeps the stand-in's parameters
-    model = torch.nn.Linear(256, 256, device=device)  # large enough to be divided among the ranks
-    optimizer = torch.optim.SGD(model.parameters())
-    with tacit.torch.Site(model, optimizer, batch_size=1, port=sites.free_port()) as site:
-        before = model.weight.detach().cpu()
-        with site.shared_model():
-            model.cpu()
-        model.to(device)
-        assert torch.equal(model.weight.cpu(), before)
+    module = Weights(torch.zeros(256, 256))  # large enough to be divided among the ranks
+    model = DistributedDataParallel(module)
+    take_step(model, torch.optim.SGD(model.parameters()), torch.randn(256, 256))
+    before = module.flat()
+    del model  # its reducer refers to the parameters
+    with tacit.torch.averaged_model():
+        assert not torch.equal(module.cpu().flat(), before)
+    assert torch.equal(module.to(devices.current).flat(), before)
 
 
-def test_a_script_may_move_the_shared_model_to_the_host(device):
-    run(save_on_the_host, device, ranks=2)
+def test_a_script_may_move_the_averaged_model_to_the_host(device):
+    launch.run(save_on_the_host, (2, 1), launch.sparse(), device=device)
 
 
 def ddp_script():
-    script = drop_in_training_test
-    model = torch.nn.parallel.DistributedDataParallel(script.wide_model())
+    script = training_test
+    model = DistributedDataParallel(script.wide_model())
     optimizer = script.adam(model.parameters())
     for first in range(0, 60, 20):
         script.train(model, optimizer, range(first, first + 20))
@@ -177,46 +192,55 @@ def check_exchange(summaries):
     assert "bits per parameter" in plans[0][0]
 
 
-class TestDropIn:
-    @pytest.mark.parametrize("nodes", [(1, 1), full((2, 2))], ids=str)
-    def test_auto_trains_with_ddp(self, device, nodes):
-        summaries = drop_in.run(ddp_script, nodes, drop_in.SLOW, device=device)
-        check_exchange(summaries)
-
-    @pytest.mark.full
-    def test_auto_trains_with_fsdp(self, device):
-        script = drop_in_training_test.sharded
-        options = {"device": device, "shape": (2, 2), "is_wide": True}
-        check_exchange(drop_in.run(script, (2, 2), drop_in.SLOW, **options))
-
-    @pytest.mark.full
-    def test_parallel_matches_ddp_on_the_cpu(self, device):
-        script = drop_in_training_test.mixed_precision_loop
-        expected = drop_in.run_with_gloo(script, 4, skips_sync=True)
-        actual = drop_in.run(script, (2, 2), {"method": "parallel"}, device=device, skips_sync=True)
-        for own, reference in zip(actual, expected):
-            assert own == pytest.approx(reference, abs=1e-4)
-
-    @pytest.mark.full
-    def test_generated_collectives_give_the_results_of_gloo(self, device):
-        script = drop_in_collectives_test.random_collectives
-        expected = drop_in.run_with_gloo(script, 5, count=40)
-        # No group is within a site, because NCCL lacks the bitwise reductions.
-        assert drop_in.run(script, (1, 2, 2), device=device, count=40) == expected
-
-    @pytest.mark.full
-    def test_groups_inherit_the_device_and_can_be_split(self, device):
-        drop_in_collectives_test.check_bound_groups(device)
-
-
-def self_test(device):
-    sys.argv[1:] = ["--device", str(devices.select(device)), "--parameters", "1000"]
-    return selftest.main()
+@pytest.mark.parametrize("machines", [(1, 1), full((2, 2))], ids=str)
+def test_auto_trains_with_ddp(device, machines):
+    summaries = launch.run(ddp_script, machines, launch.sparse(), device=device)
+    check_exchange(summaries)
 
 
 @pytest.mark.full
-def test_the_self_test_passes(device):
-    assert run(self_test, device, ranks=2) == (0, 0)
+def test_auto_trains_with_fsdp(device):
+    script = training_test.sharded
+    options = {"device": device, "shape": (2, 2), "is_wide": True}
+    check_exchange(launch.run(script, (2, 2), launch.sparse(), **options))
+
+
+@pytest.mark.full
+def test_parallel_matches_ddp_on_the_cpu(device):
+    script = training_test.mixed_precision_loop
+    expected = launch.run_with_gloo(script, 4, skips_sync=True)
+    actual = launch.run(script, (2, 2), {"method": "parallel"}, device=device, skips_sync=True)
+    for own, reference in zip(actual, expected):
+        assert own == pytest.approx(reference, abs=1e-4)
+
+
+@pytest.mark.full
+def test_generated_collectives_give_the_results_of_gloo(device):
+    script = collectives_test.random_collectives
+    expected = launch.run_with_gloo(script, 5, count=40)
+    # No group is within a site, because NCCL lacks the bitwise reductions.
+    assert launch.run(script, (1, 2, 2), device=device, count=40) == expected
+
+
+@pytest.mark.full
+def test_groups_inherit_the_device_and_can_be_split(device):
+    collectives_test.check_bound_groups(device)
+
+
+def check_kernels(device):
+    device = devices.select(device)
+    with selftest.process_group(device):
+        return selftest.check_kernels(1000, device)
+
+
+def check_sites():
+    return selftest.check_sites(training_test.Training.current.collectives.network, devices.current)
+
+
+@pytest.mark.full
+def test_the_checks_of_the_self_test_pass(device):
+    assert run(check_kernels, device)
+    assert all(one["result"] for one in launch.attempt(check_sites, (2, 2), device=device))
 
 
 def self_test_device(device):
@@ -224,8 +248,9 @@ def self_test_device(device):
     del sys.argv[1:]
     with (
         mock.patch.dict("os.environ", LOCAL_RANK="3"),
+        mock.patch.object(selftest.Training, "current", mock.Mock()),
         mock.patch.object(module, "set_device", sys.exit),
-        pytest.raises(SystemExit, match=f"{device}:3"),
+        pytest.raises(SystemExit, match=f"{device}:{3 % module.device_count()}"),
     ):
         selftest.main()
 
@@ -258,7 +283,7 @@ def staged_copies(device):
 
 
 def test_threads_share_a_fixed_set_of_pinned_buffers(device):
-    assert run(staged_copies, device) == (["cpu"] * _staging._BUFFERS,)
+    assert run(staged_copies, device) == ["cpu"] * _staging._BUFFERS
 
 
 def work_without_waiting(device):
@@ -298,57 +323,54 @@ def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
     run(time_behind_backlog, strict)
 
 
-def idle_time_before_a_read(device):
-    module = torch.nn.BatchNorm1d(2, device=devices.select(device))
-    optimizer = torch.optim.SGD(module.parameters())
-    with tacit.torch.Site(module, optimizer, batch_size=1, port=sites.free_port()) as site:
-        model = site._driver.model
+def idle_time_before_a_read():
+    module = Weights(torch.zeros(2))
+    wrapper = DistributedDataParallel(module)
+    take_step(wrapper, torch.optim.SGD(module.parameters()), torch.ones(2))
+    model = training_test.parts()[0]._driver._model
 
-        def wait_and_read():
-            begin_s = model.idle_clock()
-            clock.return_value = 13
-            model._since_access._began.record()  # the device completes the step only now
-            clock.return_value = 14
-            model.call(lambda _: module.running_mean.cpu())
-            return model.idle_clock() - begin_s
+    def wait_and_read():
+        begin_s = model.idle_clock()
+        clock.return_value = 13
+        model._since_access._began.record()  # the device completes the step only now
+        clock.return_value = 14
+        model.call(lambda _: module.flat())
+        return model.idle_clock() - begin_s
 
-        with mock.patch("time.monotonic", return_value=10) as clock:
-            return model.serve(wait_and_read)
+    with mock.patch("time.monotonic", return_value=10) as clock:
+        return model.serve(wait_and_read)
 
 
 def test_a_wait_counts_only_while_the_device_is_idle(strict):
-    assert run(idle_time_before_a_read, strict) == (1,)
+    seconds = launch.run(idle_time_before_a_read, flags=launch.sparse(), device=strict)
+    assert seconds == pytest.approx([1, 1])
 
 
-def period_behind_backlog(directory, is_reported, **options):
-    """Return the period of `auto` if each pass waits for as long as ten steps take."""
+def period_behind_backlog(is_reported):
+    """Return the period of `auto` if each pass waits for as long as 25 steps take."""
 
     def await_device(_):
         begin_s = time.monotonic()
-        time.sleep(0.5)
+        time.sleep(25 * launch.step_s)
         return time.monotonic() - begin_s if is_reported else 0
 
     Stopwatch.await_device = await_device
-    Stopwatch.stop = lambda *_: 0.05
-    model = torch.nn.Linear(100, 100)
+    model = DistributedDataParallel(Weights(torch.zeros(100, 1000)))
     optimizer = torch.optim.Adam(model.parameters())
-    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options) as site:
-        for _ in range(60):
-            model.weight.grad = torch.randn(100, 100)
-            optimizer.step()
-        return site.stats()["period"]
+    for _ in range(30):
+        take_step(model, optimizer, torch.randn(100, 1000))
+    return training_test.parts()[0]._driver.session.stats()["plan"]["period"]
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_reported", [True, False])
-def test_earlier_work_on_the_device_does_not_lengthen_the_period(cluster, is_reported):
-    options = {"program": "device_test.period_behind_backlog", "is_reported": is_reported}
-    period, _ = cluster.results([cluster.add(name, **options) for name in "ab"])
-    assert (period < 10) == is_reported, period
+def test_earlier_work_on_the_device_does_not_lengthen_the_period(is_reported):
+    first, _ = launch.attempt(period_behind_backlog, flags={"mbit": 5}, is_reported=is_reported)
+    assert (first["result"] < 10) == is_reported, first
 
 
-def trace_steps(directory, device, **options):
-    """Return a letter for each wait, encoding, read, move and pickle: at the start and by step."""
+def trace_steps():
+    """Return a letter for each wait, encoding, read, move and pickle, by optimizer step."""
 
     def trace(owner, name, letter, condition=lambda *_: True):
         def traced(*arguments):
@@ -358,45 +380,31 @@ def trace_steps(directory, device, **options):
         original = getattr(owner, name)
         setattr(owner, name, traced)
 
-    device = devices.select(device)
-    dist.init_process_group(devices.backend(device))
-    torch.manual_seed(0)
-    model = torch.nn.Embedding(1000, 100, device=device)
-    model.weight.grad = torch.ones_like(model.weight)
+    model = DistributedDataParallel(Weights(torch.zeros(1000, 100)))
     optimizer = torch.optim.Adam(model.parameters())
+    gradient = torch.randn(1000, 100).to(devices.current)
     steps = [""]
     trace(strict_device._Stream, "run_until", "w")
     trace(TensorKernels, "encode", "e")
     trace(ShardedState, "read", "r")
     trace(ShardedState, "_change_ownership", "m", lambda state, new: new != state._ownership)
     trace(Leader, "_broadcast", "p", lambda _, data: bool(data))
-    method = tacit.Recipe("auto", schedule=options.pop("schedule"))
-    with tacit.torch.Site(model, optimizer, method, batch_size=1, min_sites=2, **options):
-        for _ in range(60):
-            steps.append("")
-            optimizer.step()
-        return steps.copy()
+    for _ in range(60):
+        steps.append("")
+        take_step(model, optimizer, gradient)
+    return steps.copy()
 
 
-def trace_first_site(cluster, device, schedule):
-    options = {"program": "device_test.trace_steps", "device": device, "schedule": schedule}
-    first, second = cluster.results([cluster.add(name, 2, **options) for name in "ab"], 120)
-    assert "r" not in second[0], "a site with the job's model has copied it to the host to join"
-    return first[20:]
-
-
-def test_a_round_waits_for_the_device_only_after_it_has_encoded(cluster, strict):
-    steps = trace_first_site(cluster, strict, "auto(max_period=4)")
+def test_only_rounds_wait_for_the_device_and_only_after_they_have_encoded(strict):
+    flags = {"method": launch.planned({"bits": 1, "to": 10})}
+    first, _, second = launch.run(trace_steps, (2, 1), flags, device=strict)
+    assert "r" not in "".join(second), "a site with the job's model has copied it to the host"
+    steps = first[20:]
     # A new format of the messages moves some state between the ranks, through their hosts.
     rounds = [step for step in steps if "e" in step and "m" not in step]
     assert rounds
     assert not any("w" in step[: step.rindex("e")] for step in rounds), rounds
-
-
-@pytest.mark.full
-def test_steps_between_rounds_neither_wait_nor_send_pickles(cluster, strict):
-    steps = trace_first_site(cluster, strict, "every(20)")
-    assert steps.count("") >= 30, steps
+    assert steps.count("") >= 25, steps
 
 
 def misuse(device):

@@ -1,22 +1,13 @@
-"""The ranks' part of differential_test.py: one training script that runs with tacit and with a
-plain PyTorch reference.
+"""The training script of differential_test.py, which runs with tacit and with plain PyTorch.
 
-`s` is always a `differential_test.Scenario`. Only the subclasses of `Side` differ between the two
-runs.
+`s` has the fields of a `differential_test.Scenario`. Only the `Side` differs between the runs.
 """
 
 import contextlib
-import faulthandler
-import functools
-import gc
 import io
-import os
-import socket
-import struct
-import time
+import itertools
+import pathlib
 import types
-from multiprocessing.connection import Client
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -24,13 +15,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import tacit.torch
-from sites import free_port, site_options
-from tacit.torch._replica._ranks import Ranks
-from training import recorded_warnings
 
-WIDTH = 64  # Makes every hidden layer (16 KiB) much larger than message headers.
-LOCAL_BUFFERS = ("input_sum", "positive_inputs", "norm.num_batches_tracked")
-TIMEOUT_S = 60  # Per scenario.
+WIDTH = 16
 
 
 class Model(nn.Module):
@@ -60,175 +46,58 @@ class Model(nn.Module):
 
 
 class Side:
-    """What makes the script distributed.
+    """Adds nothing to the script, which is then ordinary DDP unless tacit runs it."""
 
-    The script calls `start`, and then trains within `running()`.
-    """
+    def wrap(self, model, **options):
+        return DistributedDataParallel(model, **options)
 
-    ddp = None
-    ddp_group = None
-
-    def __init__(self, s, stop):
-        self.s, self.stop = s, stop  # No rank goes beyond batch `stop`.
-
-    def make_ddp(self, model):
-        unused = bool(self.s.unused_parameters or self.s.freeze_later)
-        self.ddp = DistributedDataParallel(
-            model, process_group=self.ddp_group, find_unused_parameters=unused
-        )
-        return self.ddp
-
-    def accumulating(self, active):
-        """Return the context of a forward and backward pass; `active` if no step follows it."""
-        if self.ddp and self.s.sync == "require_backward_grad_sync":
-            self.ddp.require_backward_grad_sync = not active
-        return (
-            self.ddp.no_sync()
-            if self.ddp and active and self.s.sync == "no_sync"
-            else contextlib.nullcontext()
-        )
-
-    def step(self, optimizer, scaler):
-        scaler.step(optimizer)
-
-
-@functools.cache
-def single_rank_group():
-    return dist.new_subgroups(1)[0]
-
-
-class Tacit(Side):
-    """Each rank is a site, except that with `s.is_one_site`, `auto` must leave DDP's result as it
-    is.
-    """
-
-    def start(self, model, optimizer, state):
-        s = self.s
-        method = tacit.LocalSGD(period=s.period) if s.method == "local" else tacit.Synchronous()
-        launch = contextlib.nullcontext()
-        if s.is_one_site:
-            options = {"port": free_port()}
-        elif s.sites:
-            options = {"method": method, **site_options()}
-            # The reference needs the default process group, which would otherwise be one site.
-            alone = Ranks([[rank] for rank in range(s.ranks)])
-            launch = mock.patch("tacit.torch._sites._launch.Ranks", return_value=alone)
-            self.ddp_group = single_rank_group()
-        else:  # After an early exit, the script has announced more steps than it takes.
-            options = {
-                "method": method,
-                "backend": "torch" if s.process_group else "tcp",
-                "steps": s.steps + 6 if s.early_exit else None,
-            }
-        if s.ddp == "before":
-            model = self.make_ddp(model)
-        with launch:
-            self.site = tacit.torch.Site(model, optimizer, batch_size=8, state=state, **options)
-        return self.make_ddp(model) if s.ddp == "after" else model
-
-    def running(self):
-        return self.site
-
-    def save(self, write):
-        with self.site.shared_model():
-            write(self.site.state_dict())
-
-
-class Reference(Side):
-    """Starts from rank 0's model. Buffers then stay local until the end."""
-
-    def start(self, model, optimizer, state):
-        self.model, self.parameters = model, [p for p in model.parameters() if p.requires_grad]
-        # `updates` counts the steps since the last average.
-        self.steps, self.updates = state or (0, 0)
-        for tensor in () if state else model.state_dict().values():
-            dist.broadcast(tensor, 0)
-        return self.make_ddp(model) if self.s.is_one_site else model
-
-    def save(self, write):
-        write((self.steps, self.updates))
-
-    @contextlib.contextmanager
-    def running(self):
-        yield
-        self.finish()
-        if self.s.batch_norm:
-            mean, variance = self.model.norm.running_mean, self.model.norm.running_var
-            own_mean = mean.clone()
-            dist.all_reduce(mean.div_(self.s.ranks))
-            dist.all_reduce(variance.add_((own_mean - mean) ** 2).div_(self.s.ranks))
-
-    def finish(self):
+    def after_step(self, optimizer):
         pass
 
-    @torch.no_grad()
-    def average(self, tensors, weight):
-        """Replace the tensors with their weighted mean, and return whether there is one."""
-        total = torch.cat([*(tensor.flatten() for tensor in tensors), torch.ones(1)])
-        dist.all_reduce(total.mul_(weight) if weight else total.zero_())
-        for tensor, part in (
-            zip(tensors, total[:-1].split([tensor.numel() for tensor in tensors]))
-            if total[-1]
-            else ()
-        ):
-            tensor.copy_(part.view_as(tensor) / total[-1])
-        return bool(total[-1])
-
-    def is_finite(self, optimizer):
-        return all(
-            p.grad is None or p.grad.isfinite().all()
-            for group in optimizer.param_groups
-            for p in group["params"]
-        )
+    def averaged(self):
+        return tacit.torch.averaged_model()
 
 
-class ReferenceParallel(Reference):
-    """Averages the finite gradients in the optimizer's step.
+class LocalSGD(Side):
+    """Runs DDP within each site, and averages the ranks' parameters periodically.
 
-    Like DDP, it skips parameters that no rank has used.
+    The periods of a parameter begin with the first step in which the optimizer trains it.
     """
 
-    def step(self, optimizer, scaler):
-        if not self.s.clipping:
-            scaler.unscale_(optimizer)
-        weight, self.steps = self.is_finite(optimizer), self.steps + 1
-        own = [p.grad for p in self.parameters]
-        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.parameters]
-        uses = torch.tensor([float(p.grad is not None) for p in self.parameters])
-        is_valid = self.average([*gradients, uses], weight)
-        for p, gradient, is_used in zip(self.parameters, gradients, uses):
-            p.grad = gradient if is_valid and is_used and p.requires_grad else None
-        optimizer.step()
-        # An overflow leaves the script's gradients in place.
-        for p, gradient in () if weight else zip(self.parameters, own):
-            p.grad = gradient
+    def __init__(self, machines, period):
+        firsts = itertools.accumulate(machines, initial=0)
+        sites = [list(range(*bounds)) for bounds in itertools.pairwise(firsts)]
+        self.group, _ = dist.new_subgroups_by_enumeration(sites)
+        self.period = period
+        self.steps = {}  # by parameter
 
-    def finish(self):
-        last = self.stop // self.s.accumulation
-        for _ in range(self.steps, last):
-            self.average(
-                [*map(torch.zeros_like, self.parameters), torch.zeros(len(self.parameters))], 0
-            )
-        self.average(self.parameters, self.steps == last)
+    def wrap(self, model, **options):
+        self.steps = {}
+        for tensor in model.state_dict().values():
+            dist.broadcast(tensor, 0)
+        return DistributedDataParallel(model, process_group=self.group, **options)
+
+    def after_step(self, optimizer):
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad:
+                    self.steps.setdefault(parameter, 0)
+        for parameter in self.steps:
+            self.steps[parameter] += 1
+            if self.steps[parameter] % self.period == 0:
+                average(parameter)
+
+    @contextlib.contextmanager
+    def averaged(self):
+        """Do not restore the ranks' own parameters, because the script then drops its model."""
+        for parameter in self.steps:
+            average(parameter)
+        yield
 
 
-class ReferenceLocal(Reference):
-    def step(self, optimizer, scaler):
-        # Sites count a step that GradScaler has skipped.
-        self.updates += self.s.sites or self.is_finite(optimizer)
-        scaler.step(optimizer)
-        self.after_step(max(self.updates, 1 / 8))  # The least weight is one sample.
-
-    def after_step(self, weight):
-        self.steps += 1
-        if self.steps % self.s.period == 0:
-            self.average(self.parameters, weight)
-            self.updates = 0
-
-    def finish(self):
-        while self.steps < self.stop // self.s.accumulation:
-            self.after_step(self.updates)
-        self.average(self.parameters, self.updates)
+def average(parameter):
+    dist.all_reduce(parameter.data)
+    parameter.data /= dist.get_world_size()
 
 
 def make_optimizer(s, model):
@@ -258,11 +127,9 @@ def make_scheduler(s, optimizer):
     return torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5) if s.scheduler else None
 
 
-def train(s, side, log, start=0, checkpoint=None):
-    """Run the training script on this rank's batches from `start` to `side.stop`.
-
-    Return the model and a checkpoint.
-    """
+def train(s, side, log, steps, checkpoint=None):
+    """Run the script for a range of steps, and return a checkpoint."""
+    start = steps.start
     rank = dist.get_rank()
     torch.manual_seed(0)
     model = forward = Model(s)
@@ -280,172 +147,94 @@ def train(s, side, log, start=0, checkpoint=None):
     def parts():
         return filter(None, (model, optimizer, scaler, scheduler))
 
-    if checkpoint and s.add_param_group is not None and s.add_param_group * s.accumulation < start:
+    if checkpoint and s.add_param_group is not None and s.add_param_group < start:
         scheduler = add_head()
-    state, *saved = torch.load(io.BytesIO(checkpoint)) if checkpoint else [None]
+    saved = torch.load(io.BytesIO(checkpoint)) if checkpoint else []
     for part, values in zip(parts(), saved):
         part.load_state_dict(values)
     if s.compile and s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
-    forward = side.start(forward, optimizer, state)
+    has_unused = bool(s.unused_parameters or s.freeze_later)
+    forward = ddp = side.wrap(forward, find_unused_parameters=has_unused)
     if s.compile and not s.compile_first:
         forward = torch.compile(forward, backend=s.compile)
 
-    with side.running():
-        for batch in log.metered(range(start, min(side.stop, s.batches[rank]))):
-            step, micro = divmod(batch, s.accumulation)
-            last = micro == s.accumulation - 1
-            if micro == 0 and step == s.add_param_group:
-                scheduler = add_head()
-            if s.freeze_later:
-                model.third.requires_grad_(step not in range(*s.freeze_later))
-            x = torch.randn(
-                8 + rank * bool(s.uneven_data),
-                8,
-                generator=torch.Generator().manual_seed(1000 * rank + batch),
-            )
-            use_branch = {
-                None: True,
-                "everywhere": False,
-                "on_some_ranks": rank == 1,
-                "sometimes": (batch + rank) % 4 == 0,
-            }[s.unused_parameters]
-            with side.accumulating(not last):
-                with torch.autocast("cpu", torch.bfloat16, enabled=s.autocast):
-                    loss = (
-                        nn.functional.mse_loss(forward(x, use_branch), x[:, :4].sin() + 0.2 * rank)
-                        / s.accumulation
-                    )
-                scaler.scale(loss * torch.inf if (rank, batch) in s.overflows else loss).backward()
-            if not last:
-                continue
-            if s.clipping:
-                scaler.unscale_(optimizer)
-                clip, limit = {
-                    "norm": (nn.utils.clip_grad_norm_, 0.5),
-                    "value": (nn.utils.clip_grad_value_, 0.01),
-                }[s.clipping]
-                clip([p for group in optimizer.param_groups for p in group["params"]], limit)
-            side.step(optimizer, scaler)
-            scaler.update()
-            if scheduler:
-                scheduler.step()
-            model.zero_grad(set_to_none=not s.keep_zero_gradients)
-            log.record(
-                f"step {step}",
-                {**dict(model.named_parameters()), "loss scale": torch.tensor(scaler.get_scale())},
-            )
-        file = io.BytesIO()
-        if side.stop < max(s.batches):
-            side.save(
-                lambda state: torch.save([state, *(part.state_dict() for part in parts())], file)
-            )
-    return model, file.getvalue()
+    for step in steps:
+        if step == s.add_param_group:
+            scheduler = add_head()
+        if s.freeze_later:
+            model.third.requires_grad_(step not in range(*s.freeze_later))
+        for micro_batch in range(s.accumulation):
+            is_last = micro_batch == s.accumulation - 1
+            if s.sync == "require_backward_grad_sync":
+                ddp.require_backward_grad_sync = is_last
+            batch = step * s.accumulation + micro_batch
+            with ddp.no_sync() if s.sync == "no_sync" and not is_last else contextlib.nullcontext():
+                scaler.scale(loss_of(s, forward, batch) / s.accumulation).backward()
+        if s.clipping:
+            scaler.unscale_(optimizer)
+            clip, limit = {
+                "norm": (nn.utils.clip_grad_norm_, 0.5),
+                "value": (nn.utils.clip_grad_value_, 0.01),
+            }[s.clipping]
+            clip([p for group in optimizer.param_groups for p in group["params"]], limit)
+        scaler.step(optimizer)
+        side.after_step(optimizer)
+        scaler.update()
+        if scheduler:
+            scheduler.step()
+        model.zero_grad(set_to_none=not s.keep_zero_gradients)
+        log[f"the loss scale after step {step}"] = torch.tensor(scaler.get_scale())
+        log |= {f"{name} after step {step}": p.data.clone() for name, p in model.named_parameters()}
+    with side.averaged():
+        log |= {
+            f"the mean {name} of {steps}": p.data.clone() for name, p in model.named_parameters()
+        }
+        torch.save([part.state_dict() for part in parts()], file := io.BytesIO())
+    return file.getvalue()
 
 
-def tcp_counters():
-    """Return the kernel's count of bytes written to each TCP socket of this process, by inode."""
-    counters = {}
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # Not a TCP socket, or closed meanwhile.
-            connection = socket.socket(fileno=descriptor)
-            try:
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 216)
-            finally:
-                connection.detach()
-            # tcpi_notsent_bytes, tcpi_bytes_sent and tcpi_bytes_retrans of Linux's struct tcp_info.
-            queued, sent, retransmitted = struct.unpack("=144xI52xQQ", info)
-            counters[os.fstat(descriptor).st_ino] = queued + sent - retransmitted
-    return counters
+def loss_of(s, model, batch):
+    rank = dist.get_rank()
+    x = torch.randn(8, 8, generator=torch.Generator().manual_seed(1000 * rank + batch))
+    use_branch = {
+        None: True,
+        "everywhere": False,
+        "on_some_ranks": rank == 1,
+        "sometimes": (batch + rank) % 4 == 0,
+    }[s.unused_parameters]
+    with torch.autocast("cpu", torch.bfloat16, enabled=s.autocast):
+        loss = nn.functional.mse_loss(model(x, use_branch), x[:, :4].sin() + 0.2 * rank)
+    return loss * torch.inf if [rank, batch] in s.overflows else loss
 
 
-class Log:
-    """What one run of the script did on this rank."""
-
-    def __init__(self, gloo_sockets):
-        self.gloo_sockets = gloo_sockets
-        self.tensors = {}
-        self.traffic = []  # Bytes per batch.
-
-    def record(self, when, tensors):
-        self.tensors.update(
-            {f"{name} after {when}": tensor.detach().clone() for name, tensor in tensors.items()}
-        )
-
-    def metered(self, batches):
-        """Yield the batches and count the bytes of each, leaving out setup and teardown."""
-        dist.barrier()  # The last messages of the setup may still be queued.
-        before, start = tcp_counters(), time.monotonic()
-        for batch in batches:
-            yield batch
-            now = tcp_counters()
-            sent = {inode: count - before.get(inode, 0) for inode, count in now.items()}
-            self.traffic.append(
-                {
-                    "sent": sum(sent.values()),
-                    "sent_by_gloo": sum(sent[inode] for inode in self.gloo_sockets),
-                    "seconds": time.monotonic() - start,
-                }
-            )
-            before, start = now, time.monotonic()
-
-
-def run(s, side, gloo_sockets):
-    log, start, checkpoint = Log(gloo_sockets), 0, None
-    with recorded_warnings() as messages:
-        if s.save_and_load:
-            start = s.save_and_load * s.accumulation
-            _, checkpoint = train(s, side(s, start), log)
-        model, _ = train(s, side(s, max(s.batches)), log, start, checkpoint)
-    final = {
-        name: tensor for name, tensor in model.state_dict().items() if name not in LOCAL_BUFFERS
-    }
-    log.record("the end", final)
-    log.warnings = messages
-    log.hashes = {name: hash(tuple(tensor.flatten().tolist())) for name, tensor in final.items()}
+def run(fields, side):
+    """Return this rank's tensors by name and time."""
+    s = types.SimpleNamespace(**fields)
+    log = {}
+    checkpoint = train(s, side, log, range(s.save_and_load)) if s.save_and_load else None
+    train(s, side, log, range(s.save_and_load, s.steps), checkpoint)
+    if s.compile:
+        torch.compiler.reset()  # or it would silently stop compiling after a few scenarios
     return log
 
 
-def compare(s, gloo_sockets):
-    """Run both sides and return this rank's observations."""
-    s.is_one_site = s.sites and s.method == "parallel"
-    reference = {"local": ReferenceLocal, "parallel": Reference if s.sites else ReferenceParallel}[
-        s.method
-    ]
-    expected = run(s, reference, gloo_sockets)
-    actual = run(s, Tacit, gloo_sockets)
-    return {
-        "errors": {
-            name: float((actual.tensors[name] - tensor).abs().max())
-            for name, tensor in expected.tensors.items()
-        },
-        "hashes": actual.hashes,
-        "warnings": actual.warnings,
-        "reference_warnings": expected.warnings,
-        "traffic": actual.traffic,
-        "reference_traffic": expected.traffic,
-    }
+def record(scenarios, directory, machines, period):
+    """Save the results of plain PyTorch. Without a period, DDP spans all ranks."""
+    side = LocalSGD(machines, period) if period else Side()
+    logs = [run(fields, side) for fields in scenarios]
+    torch.save(logs, pathlib.Path(directory, str(dist.get_rank())))
 
 
-def serve(address):
-    """Run the scenarios that arrive on a Unix socket until None arrives.
-
-    An exception or a hang ends the job.
-    """
-    torch.set_num_threads(1)
-    # Scenarios share compiled graphs. At these limits torch.compile would silently stop compiling.
-    torch._dynamo.config.cache_size_limit = torch._dynamo.config.accumulated_cache_size_limit = (
-        10_000
-    )
-    gc.freeze()  # Shortens garbage collections.
-    with Client(address) as connection:
-        dist.init_process_group("gloo")
-        gloo_sockets = list(tcp_counters())
-        while scenario := connection.recv():
-            faulthandler.dump_traceback_later(TIMEOUT_S, exit=True)
-            connection.send(
-                (dist.get_rank(), compare(types.SimpleNamespace(**scenario), gloo_sockets))
-            )
-            faulthandler.cancel_dump_traceback_later()
-            gc.collect()
-            gc.freeze()
+def compare(scenarios, directory):
+    """Return each scenario's differences from the recorded results."""
+    errors = []
+    for fields, expected in zip(
+        scenarios, torch.load(pathlib.Path(directory, str(dist.get_rank())))
+    ):
+        print(fields, flush=True)  # shown after a failure
+        actual = run(fields, Side())
+        errors.append(
+            {name: float((actual[name] - expected[name]).abs().max()) for name in expected}
+        )
+    return errors

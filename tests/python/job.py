@@ -2,7 +2,7 @@
 
 Importing PyTorch would dominate the run time. A fork server therefore imports it once, and each
 process that `tacit launch` starts is a proxy that has the server fork a worker with the proxy's
-environment, stdout and stderr.
+environment, directory, stdout and stderr.
 """
 
 import atexit
@@ -13,6 +13,7 @@ import importlib
 import json
 import os
 import pathlib
+import shlex
 import signal
 import socket
 import subprocess
@@ -22,56 +23,90 @@ import time
 
 HERE = pathlib.Path(__file__).parent
 PROGRAM = os.environ.get("TACIT_PROGRAM", "tacit")
+TIMEOUT_S = 300  # ends a test that hangs
 
 
-def run(function, ranks=4, timeout=200, flags=(), **kwargs):
-    """Call `function`, given as MODULE.NAME, on each rank.
+def run(function, ranks=2, flags=(), **arguments):
+    """Call a function on each rank of a native program's job. Return its results by rank.
 
-    Return its results, which must be JSON, by rank.
+    `flags` are passed to `tacit launch`. The arguments and the results must be JSON.
     """
-    return run_all([[function, kwargs]], ranks, timeout, flags)[0]
+    flags = [f"--nproc-per-node={ranks}", *flags, "--no-python", forked_python()]
+    return run_launchers([flags], ranks, call_and_wait, name=name_of(function), arguments=arguments)
 
 
-def run_all(calls, ranks=4, timeout=200, flags=()):
-    """Make several [function, kwargs] calls in the same job.
-
-    `flags` are passed to `tacit launch`.
-    """
-    with tempfile.TemporaryDirectory() as directory:
-        command = [
-            sys.executable,
-            "-S",
-            "-B",
-            __file__,
-            fork_server(),
-            json.dumps(calls),
-            directory,
-        ]
+def run_launchers(command_lines, ranks, function, **arguments):
+    """Run `tacit launch` with each command line. Its ranks call a function instead of a script."""
+    with tempfile.TemporaryDirectory() as root:
+        files = pathlib.Path(root)
+        (files / "call").write_text(json.dumps([name_of(function), arguments]))
+        (files / "work").mkdir()
+        variables = {
+            "TACIT_PYTHON": forked_python(),
+            "TACIT_SECRET": os.urandom(32).hex(),
+            "TACIT_TEST_FILES": root,
+        }
+        with (files / "log").open("a") as log:
+            options = {"cwd": files / "work", "env": os.environ | variables}
+            launchers = [
+                subprocess.Popen([PROGRAM, "launch", *words], stdout=log, stderr=log, **options)
+                for words in command_lines
+            ]
         try:
-            done = subprocess.run(
-                [PROGRAM, "launch", f"--nproc-per-node={ranks}", *flags, "--no-python", *command],
-                capture_output=True,
-                text=True,
-                timeout=timeout,
-                cwd=directory,
-            )
-        except subprocess.TimeoutExpired as error:
-            raise TimeoutError((error.stderr or b"")[-3000:].decode(errors="replace")) from None
-        if done.returncode:
-            raise RuntimeError(done.stderr[-3000:])
-        return list(
-            zip(
-                *(
-                    json.loads(pathlib.Path(directory, f"{rank}.json").read_text())
-                    for rank in range(ranks)
-                )
-            )
-        )
+            has_failed = any(launcher.wait(TIMEOUT_S) for launcher in launchers)
+        except subprocess.TimeoutExpired:
+            has_failed = True
+        finally:
+            for launcher in launchers:
+                launcher.terminate()
+                launcher.wait()
+        output = (files / "log").read_text(errors="replace")
+        print(output)
+        if has_failed:
+            raise RuntimeError(output[-3000:])
+        return [json.loads((files / f"{rank}.json").read_text()) for rank in range(ranks)]
+
+
+def name_of(function):
+    return f"{function.__module__}.{function.__name__}"
+
+
+def call(name, arguments):
+    module, function = name.split(".")
+    return getattr(importlib.import_module(module), function)(**arguments)
+
+
+def call_and_wait(name, arguments):
+    """Call a function, and wait for the other ranks, which may still be communicating."""
+    result = call(name, arguments)
+    announce(f"end {os.environ['RANK']}")
+    for rank in range(int(os.environ["WORLD_SIZE"])):
+        await_event(f"end {rank}")
+    return result
+
+
+def announce(event):
+    """On a rank, end the `await_event` calls of all ranks."""
+    pathlib.Path(os.environ["TACIT_TEST_FILES"], event).touch()
+
+
+def await_event(event):
+    wait_until(pathlib.Path(os.environ["TACIT_TEST_FILES"], event).exists)
+
+
+def wait_until(condition, explain=str):
+    """Return the condition's first true result."""
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while not (result := condition()):
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(explain())
+        time.sleep(0.02)
+    return result
 
 
 @functools.cache
-def fork_server():
-    """Start the fork server, and return the path of its socket.
+def forked_python():
+    """Start the fork server, and return the path of its proxy.
 
     Wait for its imports, which would otherwise count against the timeouts of one test.
     """
@@ -81,23 +116,27 @@ def fork_server():
         listener.bind(path)
         listener.listen()
         process = subprocess.Popen(
-            [sys.executable, "-B", __file__, str(listener.fileno())],
+            [sys.executable, "-B", __file__, "serve", str(listener.fileno())],
             stdout=subprocess.PIPE,
             pass_fds=[listener.fileno()],
         )
     atexit.register(lambda: (process.kill(), process.wait(), directory.cleanup()))
     with process.stdout:
         assert b"ready\n" in process.stdout, "the fork server has failed"
-    return path
+    proxy = pathlib.Path(directory.name, "proxy")
+    command = shlex.join([sys.executable, "-S", "-B", __file__, "proxy", path])
+    proxy.write_text(f"#!/bin/sh\nexec {command}\n")
+    proxy.chmod(0o700)
+    return str(proxy)
 
 
 def serve(listener):
     import torch
 
+    torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1)], lr=0.1)  # the first optimizer triggers more imports
     for module in (
-        "tacit.torch",
-        "safetensors.torch",
+        "tacit.torch._launch._rank",
         "torch.distributed.checkpoint.state_dict",
         "torch.distributed.fsdp",
         "pytest",
@@ -120,7 +159,7 @@ def run_worker(connection):
     request, outputs, _, _ = socket.recv_fds(connection, 1 << 20, 2)
     while not request.endswith(b"\n"):
         request += connection.recv(1 << 20)
-    environment, calls, directory = json.loads(request)
+    environment, directory = json.loads(request)
     for output, number in zip(outputs, (1, 2)):
         os.dup2(output, number)
     os.environ.clear()
@@ -133,17 +172,9 @@ def run_worker(connection):
     # SIGIO terminates this process when the proxy exits.
     fcntl.fcntl(connection, fcntl.F_SETFL, os.O_ASYNC)
     try:
-        result = []
-        for function, kwargs in calls:
-            module, name = function.split(".")
-            result.append(getattr(importlib.import_module(module), name)(**kwargs))
-        pathlib.Path(directory, os.environ.get("RANK", "0") + ".json").write_text(
-            json.dumps(result)
-        )
-        while len(list(pathlib.Path(directory).glob("*.json"))) < int(
-            os.environ.get("WORLD_SIZE", "1")
-        ):
-            time.sleep(0.01)  # other ranks may still be communicating
+        files = pathlib.Path(os.environ["TACIT_TEST_FILES"])
+        result = call(*json.loads((files / "call").read_text()))
+        (files / f"{os.environ['RANK']}.json").write_text(json.dumps(result))
         connection.send(b"0")
     except BaseException:
         sys.excepthook(*sys.exc_info())
@@ -153,16 +184,16 @@ def run_worker(connection):
         os._exit(0)  # the threads of PyTorch's hooks would abort a normal exit
 
 
-def run_proxy(path, calls, directory):
+def run_proxy(path):
     """Act as a rank's proxy. Return the worker's exit code, or die if the worker was killed."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(path)
-        request = json.dumps([dict(os.environ), json.loads(calls), directory]).encode() + b"\n"
+        request = json.dumps([dict(os.environ), os.getcwd()]).encode() + b"\n"
         connection.sendall(request[socket.send_fds(connection, [request], [1, 2]) :])
         return int(connection.recv(1) or os.kill(os.getpid(), signal.SIGKILL))
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 2:
-        serve(socket.socket(fileno=int(sys.argv[1])))
-    sys.exit(run_proxy(*sys.argv[1:]))
+    if sys.argv[1] == "serve":
+        serve(socket.socket(fileno=int(sys.argv[2])))
+    sys.exit(run_proxy(sys.argv[2]))

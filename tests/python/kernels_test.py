@@ -20,17 +20,14 @@ from torch.utils._pytree import tree_leaves
 
 from tacit import selftest
 from tacit._ffi._callbacks import Pass, Rows, SparseTerm, WeightDecay
-from tacit._ffi._native import MethodFlag
-from tacit.torch import Options
 from tacit.torch._device import _staging
 from tacit.torch._device._kernels import HostKernels, kernels_for
 from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Matrix, Piece, Update, WeightDecays
-from tacit.torch._replica._ranks import Ranks
 from tacit.torch._replica._replica import Replica
-from tacit.torch._sites._model import SiteModel, _PassStorage
+from tacit.torch._sync._model import SiteModel, _PassStorage
+from training import lone_rank
 
-torch.set_num_threads(1)  # the tests share the cores
 CPU = torch.device("cpu")
 SIZES = {
     Format(1, 7): (1, 300),
@@ -160,6 +157,19 @@ def test_tensor_operations_encode_and_decode_bitwise_as_the_host_does():
     compare_with_host("tensor operations")
 
 
+@pytest.mark.parametrize("density, bits", [(0.01, 2), (1, 4)])
+def test_device_rounds_equal_host_rounds(density, bits):
+    with selftest.process_group(CPU):
+        for size in (1, 7, 65_539):
+            assert selftest.matches_host(f"sparse(density={density}, bits={bits})", size, CPU), size
+
+
+def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
+    monkeypatch.setattr("tacit.torch._device._kernels.TensorKernels.add", lambda *_: None)
+    with selftest.process_group(CPU):
+        assert not selftest.matches_host("sparse", 1000, CPU)
+
+
 @pytest.mark.full
 def test_triton_kernels_encode_and_decode_bitwise_as_the_host_does():
     interpret("compare_with_host('Triton')")
@@ -238,16 +248,15 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
 
     with (
         torch.device("meta"),
-        mock.patch("tacit.torch._sites._sharded.kernels_for", return_value=_triton.TritonKernels()),
+        mock.patch("tacit.torch._sync._sharded.kernels_for", return_value=_triton.TritonKernels()),
     ):
         module = GPT2LMHeadModel(GPT2Config()).to(dtype)
         optimizer = torch.optim.AdamW(module.parameters())
         optimizer.state.update(
             {p: {"exp_avg_sq": torch.empty_like(p)} for p in module.parameters()}
         )
-        script = mock.Mock(replica=Replica(module, [optimizer]), options=Options())
-        script.ranks = Ranks()
-        model = SiteModel(script, MethodFlag.LOOKAHEAD)
+        replica = Replica([module], optimizer, set(map(id, module.parameters())))
+        model = SiteModel(replica, lone_rank(), looks_ahead=True)
     size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)
     terms = (SparseTerm * 4)(
@@ -285,7 +294,6 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
         )
         with CountingDevice() as device, mock.patch.object(_triton, "_launch") as launch:
             model.serve(functools.partial(_PassStorage(model).run_pass, ctypes.pointer(request)))
-    print(device.counts, launch.call_count)
     assert size > 124e6 and launch.call_count > 0
     assert 0 < device.counts["launches"] <= 300 - launch.call_count
     assert device.counts["downloads"] == 1

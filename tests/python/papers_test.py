@@ -1,7 +1,6 @@
-"""Compares the PyTorch site and the simulator with papers.py, on ResNet-20 with momentum and weight
-decay.
-"""
+"""Compares scripts and the simulator with the references in papers.py."""
 
+import copy
 import functools
 import itertools
 import json
@@ -13,10 +12,14 @@ import numpy as np
 import pytest
 import safetensors.torch
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 import job
+import launch
 import papers
-from training import make_site, rank
+import tacit.torch
+import training
+from training import rank
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from key import Key
@@ -55,7 +58,6 @@ def lr(step):
 
 def initial_model(seed):
     torch.manual_seed(seed)
-    torch.set_num_threads(1)
     return Resnet20(1, WIDTH, CLASSES)
 
 
@@ -122,22 +124,31 @@ def relative_error(state, method, seed=0):
     return max(errors)
 
 
-def fit_with_site(model, method, steps, batch, lr):
+def fit(module, steps, batch, lr):
+    """Return the averaged model."""
+    model = DistributedDataParallel(module)
     optimizer = papers.sgd(model, lr=lr(0), **SGD)
-    with make_site(model, optimizer, method, steps=steps, **METHODS[method][1]) as site:
-        for step in range(steps):
-            inputs, labels = batch(rank(), step)
-            papers.set_lr(optimizer, lr(step))
-            optimizer.zero_grad()
-            loss = torch.nn.functional.cross_entropy(model(inputs), labels)
-            loss.backward()
-            site.report_loss(loss)
-            optimizer.step()
-    return model
+    for step in range(steps):
+        inputs, labels = batch(rank(), step)
+        papers.set_lr(optimizer, lr(step))
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), labels).backward()
+        optimizer.step()
+    with tacit.torch.averaged_model():
+        return copy.deepcopy(module)
 
 
-def train_with_site(method, seed):
-    model = fit_with_site(initial_model(seed), method, STEPS, batch, lr)
+def run_workers(function, method, steps, **arguments):
+    """Return the first worker's result. Each is a site."""
+    recipe = launch.recipe(method, **METHODS[method][1])
+    flags = {"method": recipe, "steps": steps, "ranks_per_site": 1}
+    first, *_ = launch.attempt(function, [WORKERS], flags, **arguments)
+    assert "error" not in first, first["traceback"]
+    return first["result"]
+
+
+def train_resnet(seed):
+    model = fit(initial_model(seed), STEPS, batch, lr)
     return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
 
 
@@ -187,11 +198,8 @@ def test_the_tolerance_separates_the_methods_and_their_periods_adapt():
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", METHODS)
-def test_the_site_matches_plain_pytorch(method):
-    models = (
-        job.run("papers_test.train_with_site", WORKERS, method=method, seed=seed)[0]
-        for seed in SEEDS
-    )
+def test_a_script_matches_plain_pytorch(method):
+    models = (run_workers(train_resnet, method, STEPS, seed=seed) for seed in SEEDS)
     assert any(
         relative_error(model, method, seed) < TOLERANCE for seed, model in zip(SEEDS, models)
     )
@@ -217,7 +225,6 @@ def long_lr(step):
 
 def small_model(seed):
     torch.manual_seed(seed)
-    torch.set_num_threads(1)
     return torch.nn.Sequential(
         torch.nn.Linear(8, 32, bias=False),
         torch.nn.BatchNorm1d(32),
@@ -238,10 +245,9 @@ def held_out_loss(model):
     return float(torch.nn.functional.cross_entropy(model.eval()(points), labels))
 
 
-def final_losses(method):
+def final_losses():
     return [
-        held_out_loss(fit_with_site(small_model(seed), method, LONG_STEPS, quadrants, long_lr))
-        for seed in LONG_SEEDS
+        held_out_loss(fit(small_model(seed), LONG_STEPS, quadrants, long_lr)) for seed in LONG_SEEDS
     ]
 
 
@@ -260,12 +266,51 @@ def final_reference_losses(method):
 def test_the_final_loss_matches_plain_pytorch_within_seed_noise(method):
     expected = final_reference_losses(method)
     noise = expected.std(ddof=1)
-    assert (
-        abs(
-            np.mean(job.run("papers_test.final_losses", WORKERS, method=method)[0])
-            - expected.mean()
-        )
-        < noise
-    )
+    assert abs(np.mean(run_workers(final_losses, method, LONG_STEPS)) - expected.mean()) < noise
     other = final_reference_losses("a2sgd" if method == "parallel" else "parallel")
     assert abs(other.mean() - expected.mean()) > noise, "the test cannot tell the methods apart"
+
+
+# Without ReLUs, the weights of each worker can be compared.
+
+
+def train_with_scaler(steps):
+    model = DistributedDataParallel(training.make_model())
+    optimizer = papers.sgd(model, lr=0.1, momentum=0.9)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=7)
+    for step in range(steps):
+        optimizer.zero_grad()
+        scaler.scale(training.loss_of(model, step)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return training.values_of(model)
+
+
+PAPERS = {
+    "gossip-pga": functools.partial(papers.gossip_pga, period=6),
+    'topology = "one_peer"\nschedule = "aga(warmup=10, loss=batch)"': functools.partial(
+        papers.gossip_aga, initial_period=4, warmup=10
+    ),
+    "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
+    "adpsgd": functools.partial(papers.adpsgd, initial_period=4, sampling_steps=15),
+    'gradients = "two_means"\nschedule = "every(64)"': papers.a2sgd,
+}
+
+
+@pytest.mark.parametrize("method", PAPERS, ids=["pga", "aga", "lupa", "adpsgd", "a2sgd"])
+def test_each_worker_of_a_small_model_matches_its_reference(method):
+    steps = 60
+    workers = papers.Workers(
+        training.make_model(),
+        WORKERS,
+        lambda rank, step: training.batch(step, rank),
+        lambda _: 0.1,
+        momentum=0.9,
+    )
+    PAPERS[method](workers, steps)
+    flags = {"method": method, "ranks_per_site": 1}
+    if method == "adpsgd":
+        flags["steps"] = steps
+        workers.average(steps)  # the last step is known
+    actual = launch.run(train_with_scaler, [WORKERS], flags, steps=steps)
+    torch.testing.assert_close(torch.tensor(actual), workers.x, atol=1e-4, rtol=0)

@@ -1,19 +1,17 @@
 """Compares the rounds of `auto` with the reference in docs/concepts/update-rule.md."""
 
 import functools
-import json
 import pathlib
 import sys
 
 import numpy as np
 import pytest
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
-import job
-import tacit.torch
+import launch
 from reference_rule import Sites
-from sites import site_options
-from training import rank
+from training import Weights, machine, take_step
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from sparse import sparse_message
@@ -23,36 +21,41 @@ ROUNDS = 12
 LR = 2**-7
 
 
-def make_script(optimizer_name):
-    model = torch.nn.ParameterList(torch.zeros(SIZE // 2) for _ in range(2))
-    first, second = model
-    optimizers = {
-        "sgd": [torch.optim.SGD([first, second], LR)],
-        "momentum": [torch.optim.SGD([first, second], LR, 0.9)],
-        "groups": [torch.optim.SGD([{"params": first}, {"params": second, "momentum": 0.8}], LR)],
-        "several": [torch.optim.SGD([first], LR, 0.9), torch.optim.Adam([second], LR, eps=0.1)],
-    }
-    return model, optimizers[optimizer_name]
+OPTIMIZERS = {
+    "sgd": lambda tensors: torch.optim.SGD(tensors, LR),
+    "momentum": lambda tensors: torch.optim.SGD(tensors, LR, 0.9),
+    "groups": lambda tensors: torch.optim.SGD(
+        [{"params": tensors[0]}, {"params": tensors[1], "momentum": 0.8}], LR
+    ),
+    "adam": lambda tensors: torch.optim.Adam(tensors, LR, eps=0.1),
+}
 
 
-def train(optimizer_name, method, steps, batch_sizes, **options):
-    """Return this site's weights before and after each step's round, if there is one."""
-    torch.manual_seed(rank())
-    model, optimizers = make_script(optimizer_name)
+def train(optimizer_name, steps, disagrees=False):
+    """Return this site's weights before and after each step's round, if there is one.
+
+    If it `disagrees`, the mean update of three sites is zero, so their diversity is the largest.
+    """
+    torch.manual_seed(0 if disagrees else machine())
+    module = Weights(*(torch.zeros(SIZE // 2) for _ in range(2)))
+    model = DistributedDataParallel(module)
+    optimizer = OPTIMIZERS[optimizer_name](module.tensors)
     before = []
     after = []
-    optimizers[-1].register_step_post_hook(lambda *_: before.append(torch.cat([*model]).tolist()))
-    recipe = tacit.Recipe("auto", rescale="none", **method)
-    if "backend" not in options:
-        options |= site_options()
-    with tacit.torch.Site(model, optimizers, recipe, batch_size=batch_sizes[rank()], **options):
-        for _ in range(steps):
-            for weights in model:
-                weights.grad = weights.detach() + torch.randn_like(weights)
-            for optimizer in optimizers:
-                optimizer.step()
-            after.append(torch.cat([*model]).tolist())
+    optimizer.register_step_post_hook(lambda *_: before.append(module.flat().tolist()))
+    for _ in range(steps):
+        noise = torch.randn(3, SIZE)
+        gradient = noise[machine()] - noise.mean(0) if disagrees else module.flat() + noise[0]
+        take_step(model, optimizer, *gradient.chunk(2))
+        after.append(module.flat().tolist())
     return before, after
+
+
+def train_sites(method, machines, **arguments):
+    """Return the result of each site's first rank."""
+    ranks = launch.attempt(train, machines, {"method": method}, **arguments)
+    assert not any("error" in one for one in ranks), [one.get("traceback") for one in ranks]
+    return [ranks[sum(machines[:index])]["result"] for index in range(len(machines))]
 
 
 def sparse(rows, group_size):
@@ -73,48 +76,28 @@ def assert_follows(reference, results, steps):
         reference.x0 = actual
 
 
-@pytest.mark.parametrize(
-    ("optimizer_name", "period", "group_size", "batch_sizes", "options"),
-    [
-        ("momentum", 1, 50, [8, 8], {}),
-        ("several", 2, 10, [8, 8, 8], {"state_location": "device"}),
-        ("groups", 3, 10, [1, 2, 5], {"backend": "tcp"}),
-        ("sgd", 4, 1, [8, 8], {"backend": "tcp"}),
-    ],
-)
-def test_rounds_follow_the_reference(optimizer_name, period, group_size, batch_sizes, options):
-    codec = f"sparse(density={1 / group_size})"
-    results = job.run(
-        "update_rule_test.train",
-        len(batch_sizes),
-        optimizer_name=optimizer_name,
-        method={"schedule": f"every({period})", "delay": period, "global_codec": codec},
-        steps=ROUNDS * period,
-        batch_sizes=batch_sizes,
-        **options,
-    )
-    parts = torch.tensor(batch_sizes) / sum(batch_sizes)
+def check_rounds(optimizer_name, period, group_size, machines, device="cpu"):
+    keys = {"schedule": f"every({period})", "global_codec": f"sparse(density={1 / group_size})"}
+    method = launch.recipe("auto", **keys, delay=period, rescale="none")
+    arguments = {"optimizer_name": optimizer_name, "steps": ROUNDS * period, "device": device}
+    results = train_sites(method, machines, **arguments)
+    parts = torch.tensor(machines) / sum(machines)
     compress = functools.partial(sparse, group_size=group_size)
     reference = Sites(torch.zeros(SIZE), parts, period, group_size, compress)
     assert_follows(reference, results, slice(period - 1, None, period))
 
 
-def train_apart(**options):
-    """Like `train`, with updates whose mean is zero, so that their diversity is the largest."""
-    model, (optimizer,) = make_script("sgd")
-    before = []
-    after = []
-    optimizer.register_step_post_hook(lambda *_: before.append(torch.cat([*model]).tolist()))
-    recipe = tacit.Recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
-    noise = torch.Generator().manual_seed(0)
-    with tacit.torch.Site(model, optimizer, recipe, batch_size=8, **options | site_options()):
-        for _ in range(ROUNDS):
-            for weights in model:
-                gradients = torch.randn(3, len(weights), generator=noise)
-                weights.grad = gradients[rank()] - gradients.mean(0)
-            optimizer.step()
-            after.append(torch.cat([*model]).tolist())
-    return before, after
+@pytest.mark.parametrize(
+    ("optimizer_name", "period", "group_size", "machines"),
+    [
+        ("momentum", 1, 50, [1, 1]),
+        ("adam", 2, 10, [1, 1, 1]),
+        ("groups", 3, 10, [1, 2, 3]),
+        ("sgd", 4, 1, [1, 1]),
+    ],
+)
+def test_rounds_follow_the_reference(optimizer_name, period, group_size, machines):
+    check_rounds(optimizer_name, period, group_size, machines)
 
 
 class DiverseSites(Sites):
@@ -122,9 +105,9 @@ class DiverseSites(Sites):
         return super().round(x, diversity=len(x) if self.q.any() else 1)
 
 
-@pytest.mark.parametrize("state_location", ["host", "device"])
-def test_sites_that_disagree_keep_none_of_their_drift(state_location):
-    results = job.run("update_rule_test.train_apart", 3, state_location=state_location)
+def test_sites_that_disagree_keep_none_of_their_drift():
+    method = launch.recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
+    results = train_sites(method, [1, 1, 1], optimizer_name="sgd", steps=ROUNDS, disagrees=True)
     compress = functools.partial(sparse, group_size=10)
     reference = DiverseSites(torch.zeros(SIZE), torch.ones(3) / 3, 1, 10, compress)
     assert_follows(reference, results, slice(None))
@@ -149,23 +132,13 @@ class ScatteringSites(Sites):
         return arrived
 
 
-def train_with_plan(directory, ranks, **flags):
-    plans = directory / "run.jsonl"
-    plan = {"type": "period", "step": 0, "to": 2, "bits": 3, **flags}
-    plans.write_text(json.dumps(plan))
-    return job.run(
-        "update_rule_test.train",
-        ranks,
-        optimizer_name="momentum",
-        method={"schedule": f'auto(replay="{plans}")'},
-        steps=2 * ROUNDS,
-        batch_sizes=ranks * [8],
-        backend="tcp",
-    )
+def train_with_plan(sites, **plan):
+    method = launch.planned({"to": 2, "bits": 3, **plan}, rescale="none")
+    return train_sites(method, sites * [1], optimizer_name="momentum", steps=2 * ROUNDS)
 
 
-def test_a_reduce_scatter_follows_the_reference(tmp_path):
-    results = train_with_plan(tmp_path, ranks=3, scatters=True, overlaps=True)
+def test_a_reduce_scatter_follows_the_reference():
+    results = train_with_plan(sites=3, scatters=True, overlaps=True)
     assert_follows(ScatteringSites(period=2), results, slice(0, None, 2))
 
 
@@ -181,6 +154,6 @@ class BlockingSites(Sites):
         return (self.a + self.mean(self.q)).expand_as(x)
 
 
-def test_blocking_rounds_follow_the_reference(tmp_path):
-    results = train_with_plan(tmp_path, ranks=2, scatters=False, overlaps=False)
+def test_blocking_rounds_follow_the_reference():
+    results = train_with_plan(sites=2, scatters=False, overlaps=False)
     assert_follows(BlockingSites(period=2), results, slice(0, None, 2))

@@ -1,21 +1,17 @@
 """Tests that `auto` applies an optimizer's decoupled weight decay with the script's strength."""
 
-import time
-
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
-import drop_in
+import launch
 from tacit.torch._replica._decay import WeightDecay
 from tacit.torch._replica._replica import Replica
 from training import recorded_warnings
 
 DECAYS = {"embedding": 0.2, "matrix": 0.1, "vector": 0}
-# When a plan changes, so does the decay that waits in the residuals. With more ranks than cores, it
-# changes often.
 FIXED_PLAN = """
 schedule = "every(1)"
 global_codec = "sparse(density=0.1)"
@@ -87,7 +83,7 @@ class Model(nn.Module):
         return sum((one * torch.randn_like(one)).sum() for one in halves)
 
 
-def measure_decay(name, pause_s):
+def measure_decay(name):
     """Return the decay that the weights without gradients show, by tensor."""
     torch.manual_seed(dist.get_rank())
     module = Model()
@@ -105,7 +101,6 @@ def measure_decay(name, pause_s):
         for _ in range(steps):
             optimizer.zero_grad()
             model().backward()
-            time.sleep(pause_s)
             optimizer.step()
             total_lr += optimizer.param_groups[0]["lr"]
             scheduler.step()
@@ -118,14 +113,17 @@ def measure_decay(name, pause_s):
 
 
 @pytest.mark.parametrize(
-    ("sites", "name", "method"),
-    [(2, "adamw", "auto"), (8, "adamw", FIXED_PLAN), (2, "lion", FIXED_PLAN)],
+    ("sites", "name", "plan"),
+    [
+        (2, "adamw", {"bits": 1, "to": 2}),
+        pytest.param(8, "adamw", None, marks=pytest.mark.full),
+        (3, "lion", None),
+    ],
     ids=["auto", "eight sites", "lion"],
 )
-def test_the_effective_decay_is_that_of_the_script(sites, name, method):
-    settings = {"method": method, "mbit": 2 if method == "auto" else 0}
-    pause_s = 0.02 if method == "auto" else 0
-    first, *_ = drop_in.attempt(measure_decay, sites * [1], settings, name=name, pause_s=pause_s)
+def test_the_effective_decay_is_that_of_the_script(sites, name, plan):
+    flags = {"method": launch.planned(plan) if plan else FIXED_PLAN, "ranks_per_site": 1}
+    first, *_ = launch.attempt(measure_decay, [sites], flags, name=name)
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
 
 
@@ -134,10 +132,10 @@ def measured_fraction(create):
     optimizer = create(model.parameters(), lr=0.01, weight_decay=0.1)
     model(torch.ones(8)).sum().backward()
     optimizer.step()
-    decay = WeightDecay(Replica(model, [optimizer]), warns=True)
+    decay = WeightDecay(Replica([model], optimizer, {id(model.weight)}), warns=True)
     before = model.weight.clone(), torch.get_rng_state()
     with recorded_warnings() as messages:
-        fractions = [decay.after_step().get("weight", 0) for _ in range(3)]
+        fractions = [decay.after_step().get("0.weight", 0) for _ in range(3)]
     assert all(map(torch.equal, before, (model.weight, torch.get_rng_state())))
     return fractions[-1], messages
 

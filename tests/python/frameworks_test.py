@@ -1,23 +1,18 @@
-"""Tests that the frameworks' own DDP modes run unchanged in a drop-in job."""
-
-import os
-import time
+"""Tests that the frameworks' own DDP modes run unchanged on several sites."""
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-import drop_in
-from drop_in_training_test import PARALLEL, adam, check_one_model, summary, wide_model
+import launch
 from training import batch, values_of
+from training_test import PARALLEL, adam, check_one_model, summary, wide_model
 
 ACCUMULATION = 2
 
 
 def loss_of(model, inputs, labels):
-    time.sleep(0.01)
     return cross_entropy(model(inputs), labels)
 
 
@@ -111,7 +106,6 @@ def with_fabric(module, optimizer, loader):
 
 
 def train(framework, is_compared):
-    os.environ.update(TORCHELASTIC_RUN_ID="test", LOCAL_RANK="0", GROUP_RANK=str(dist.get_rank()))
     module = wide_model()
     optimizer = (torch.optim.SGD if is_compared else adam)(module.parameters())
     samples = 2 * 8 * ACCUMULATION * (5 if is_compared else 70)
@@ -121,7 +115,7 @@ def train(framework, is_compared):
 
 FRAMEWORKS = [
     "with_accelerate",
-    "with_trainer",
+    pytest.param("with_trainer", marks=pytest.mark.full),
     pytest.param("with_lightning", marks=pytest.mark.full),
     pytest.param("with_fabric", marks=pytest.mark.full),
 ]
@@ -130,13 +124,13 @@ FRAMEWORKS = [
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_auto_trains_one_model(framework):
     check_one_model(
-        drop_in.run(train, (1, 1), drop_in.SLOW, framework=framework, is_compared=False)
+        launch.run(train, (1, 1), launch.sparse(), framework=framework, is_compared=False)
     )
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_parallel_matches_ddp(framework):
-    expected, _ = drop_in.run_with_gloo(train, 2, framework=framework, is_compared=True)
-    for values in drop_in.run(train, (1, 1), PARALLEL, framework=framework, is_compared=True):
+    expected, _ = launch.run_with_gloo(train, 2, framework=framework, is_compared=True)
+    for values in launch.run(train, (1, 1), PARALLEL, framework=framework, is_compared=True):
         assert values == pytest.approx(expected, abs=1e-7)

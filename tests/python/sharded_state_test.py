@@ -1,72 +1,81 @@
 """Tests that the divided state of `auto` keeps each update, whatever scripts do between rounds."""
 
 import itertools
-import os
 import random
-import threading
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
 
 import job
+import launch
 import tacit.torch
 from tacit._ffi._callbacks import Pass, PassKind, SparseTerm
 from tacit.torch._device._kernels import HostKernels, TensorKernels
 from tacit.torch._device._terms import Format, Term
 from tacit.torch._device._update import Update
+from tacit.torch._replica import _checksums
 from tacit.torch._replica._checksums import checksum
 from tacit.torch._replica._flat import FlatView
 from tacit.torch._replica._ranks import Ranks
-from tacit.torch._sites import _sharded
+from tacit.torch._sync import _padding, _sharded
+from training import Weights, lone_rank, machine, take_step
 
 SIZE, CHANGED = 200_000, slice(None, None, 997)
 # A message can carry all changed elements exactly, because they have one magnitude.
-EXACT = tacit.Recipe(
+EXACT = launch.recipe(
     "auto", schedule="every(2)", rescale="none", global_codec="sparse(density=0.05)"
 )
 
 
-def make_model(dtype="float32"):
-    torch.set_num_threads(1)
-    if "RANK" in os.environ:
-        dist.init_process_group("gloo")
-    model = torch.nn.ParameterList([torch.ones(SIZE, dtype=getattr(torch, dtype))])
-    return model, torch.optim.SGD(model.parameters(), 1 / 64)
-
-
-def take_turns(directory, index, dtype, **options):
+def take_turns(dtype):
     """Decrease this site's elements in two bursts, while the other site's gradient is zero.
 
-    Return the final values.
+    Return the ranges of the final values.
     """
-    model, optimizer = make_model(dtype)
-    model[0].grad = torch.zeros_like(model[0])
-    with tacit.torch.Site(
-        model, optimizer, EXACT, batch_size=2 - index, min_sites=2, **options
-    ) as site:
-        for turn, step in itertools.product(range(4), range(15)):
-            model[0].grad[index:][CHANGED] = 2 if turn % 2 == index and step < 7 else 0
-            optimizer.step()
-            if step % 3 == index:
-                with site.shared_model():
-                    pass
-    return [
-        [float(bound) for bound in model[0].detach()[offset:][CHANGED].aminmax()]
-        for offset in range(3)
-    ]
+    module = Weights(torch.ones(SIZE, dtype=getattr(torch, dtype)))
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD(model.parameters(), 1 / 64)
+    for turn, step in itertools.product(range(4), range(15)):
+        gradient = torch.zeros(SIZE)
+        if turn % 2 == machine() and step < 7:
+            gradient[machine() :][CHANGED] = (3, 1.5)[machine()]  # the inverse of the site's weight
+        take_step(model, optimizer, gradient)
+        if step % 3 == 0:
+            with tacit.torch.averaged_model():
+                pass
+    with tacit.torch.averaged_model():
+        return [list(map(float, module.flat()[first:][CHANGED].aminmax())) for first in range(3)]
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-3), ("bfloat16", 2e-2)])
-def test_a_site_neither_loses_its_change_nor_undoes_that_of_another(cluster, dtype, tolerance):
-    sites = [
-        cluster.add(name, index + 1, program="site_state_test.take_turns", index=index, dtype=dtype)
-        for index, name in enumerate("ab")
-    ]
-    first, second, untouched = cluster.results(sites)[0]
-    assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance) and untouched == [1, 1]
+def test_a_site_neither_loses_its_change_nor_undoes_that_of_another(dtype, tolerance):
+    (first, second, untouched), *_ = launch.run(take_turns, (1, 2), {"method": EXACT}, dtype=dtype)
+    assert first + second == pytest.approx([1 - 14 / 64] * 4, abs=tolerance)
+    assert untouched == [1, 1]
+
+
+def train_with_gaps():
+    """Return the models with padding, with a tensor of zeros in its place, and with neither."""
+    models = []
+    for gaps, max_tiny_size in ([], 32), ([torch.zeros(SIZE // 100)], 0), ([], 0):
+        _padding._MAX_TINY_SIZE = max_tiny_size
+        torch.manual_seed(machine())
+        module = Weights(torch.zeros(2), *gaps, torch.zeros(SIZE - 2))
+        model = DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters())
+        for _ in range(6):
+            take_step(model, optimizer, 100 * torch.randn(2), *gaps, torch.randn(SIZE - 2))
+        models.append([checksum(module.tensors[index]) for index in (0, -1)])
+    return models
+
+
+def test_the_padding_of_a_tiny_tensor_equals_parameters_that_stay_zero():
+    padded, explicit, dense = launch.attempt(train_with_gaps, flags={"method": EXACT})[0]["result"]
+    assert padded == explicit != dense
 
 
 def run_random_rounds(tensors, ranks, on_device=False):
@@ -110,7 +119,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
     state.read(model.span, shared)
     state.write(model.span, shared.flip(0))
     state.load_shared(model)
-    return [trained, list(map(whole_checksum, tensors)), state.checksums(model.span, 5000).tolist()]
+    return [trained, list(map(whole_checksum, tensors)), state.checksum(model.span[1:])]
 
 
 def whole_checksum(tensor):
@@ -126,8 +135,8 @@ def sharded(tensor, dim, mesh):
 
 
 def hash_random_rounds(models, replicas=1):
-    make_model()
-    ranks = Ranks()
+    dist.init_process_group("gloo")
+    ranks = Ranks([list(range(dist.get_world_size()))], job.TIMEOUT_S)
     mesh = init_device_mesh("cpu", (replicas, ranks.size // replicas))
     # A pass then takes several waves.
     _sharded.PIECE = HostKernels.piece = TensorKernels.piece = 1 << 16
@@ -156,16 +165,14 @@ SHARDED = [
     ids=["replicated", "sharded"],
 )
 def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models):
-    alone = job.run("site_state_test.hash_random_rounds", 1, models=models)
+    alone = job.run(hash_random_rounds, 1, models=models)
     for ranks, replicas in [(2, 1), (3, 1), (4, 2)]:
-        results = job.run(
-            "site_state_test.hash_random_rounds", ranks, models=models, replicas=replicas
-        )
+        results = job.run(hash_random_rounds, ranks, models=models, replicas=replicas)
         assert results == ranks * alone
 
 
 def test_waves_are_planned_again_only_for_a_new_format():
-    ranks = Ranks()
+    ranks = lone_rank()
     model = FlatView([torch.ones(1000)], ranks)
     state = _sharded.ShardedState(model, ranks, on_device=False, row_moments=None)
     with mock.patch.object(_sharded, "plan_waves", wraps=_sharded.plan_waves) as plan:
@@ -216,7 +223,7 @@ def count_collectives_of_llama_7b(group_sizes):
 @pytest.mark.fsdp
 def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site():
     group_sizes = [1023, 1023, 83, 83, 1023]  # the first round with a format also moves state
-    [rounds] = job.run("site_state_test.count_collectives_of_llama_7b", 1, group_sizes=group_sizes)
+    [rounds] = job.run(count_collectives_of_llama_7b, 1, group_sizes=group_sizes)
     for sizes, max_bytes in rounds:
         # A few more carry the leader's call, and the sums of the moments and of the results.
         assert 0 < len(sizes) <= 40 and sum(sizes) <= max_bytes
@@ -228,66 +235,8 @@ def test_an_error_in_a_pass_leaves_usable_weights():
         raise MemoryError
 
     with mock.patch.object(HostKernels, "sender", return_value=fail), pytest.raises(MemoryError):
-        run_random_rounds([weights := torch.ones(1000)], Ranks())
+        run_random_rounds([weights := torch.ones(1000)], lone_rank())
     assert (weights - 1).abs().max() < 0.2
-
-
-def visit_shared_model(directory, **options):
-    """Return whether each way of visiting the shared model shows it, and then restores the site's
-    own.
-    """
-
-    def visit(fails=False):
-        try:
-            with site.shared_model():
-                results.append(bool((model[0] == 1).all()))
-                model.double().float()
-                if fails:
-                    raise OSError
-        except OSError:
-            pass
-        results.append(torch.equal(model[0], own))
-
-    model, optimizer = make_model()
-    model[0].grad, results = torch.arange(float(SIZE)) / SIZE, []
-    with tacit.torch.Site(
-        model, optimizer, tacit.Recipe("auto", schedule="every(1000000)"), batch_size=1, **options
-    ) as site:
-        optimizer.step()
-        own = model[0].detach().clone()
-        visit()
-        visit(fails=dist.get_rank() == 1)
-        site.close()
-        visit()
-    return results
-
-
-def test_ranks_divide_their_own_model_while_they_hold_the_shared_one(cluster):
-    site = cluster.add("a", 2, program="site_state_test.visit_shared_model")
-    assert site.result() == [[True] * 6] * 2, cluster.describe()
-
-
-def record_threads(directory, **options):
-    """Return the threads that have accessed the state."""
-
-    def record(*arguments):
-        threads.add(threading.current_thread().name)
-        return part(*arguments)
-
-    threads = set()
-    part = _sharded.ShardedState._part
-    _sharded.ShardedState._part = record
-    model, optimizer = make_model()
-    model[0].grad = torch.ones(SIZE)
-    with tacit.torch.Site(model, optimizer, batch_size=1, min_sites=2, **options):
-        for _ in range(20):
-            optimizer.step()
-    return list(threads)
-
-
-def test_only_the_training_thread_accesses_the_state(cluster):
-    sites = [cluster.add(name, program="site_state_test.record_threads") for name in "ab"]
-    assert cluster.results(sites) == 2 * [["MainThread"]]
 
 
 def test_an_alias_of_a_channels_last_weight_can_be_written_back():
@@ -295,3 +244,17 @@ def test_an_alias_of_a_channels_last_weight_can_be_written_back():
     view = FlatView([weight], None)
     view.write(view.span, view.read(view.span).add_(1))
     assert weight.eq(2).all()
+
+
+@pytest.mark.parametrize("first", [0, 7_000_000_000])
+@pytest.mark.parametrize("is_cpu", [True, False], ids=["host", "device"])
+def test_the_checksum_of_a_model_follows_its_definition(first, is_cpu, monkeypatch):
+    monkeypatch.setattr(_checksums, "_DEVICE_PIECE", 3000)
+    span = range(first + 2000, first + 18_500)
+    bits = random.Random(0).choices(range(-(2**31), 2**31), k=len(span))
+    total = torch.zeros(1, dtype=torch.int64)
+    values = torch.tensor(bits, dtype=torch.int32).view(torch.float32)
+    monkeypatch.setattr(torch.Tensor, "is_cpu", is_cpu, raising=False)
+    _checksums.add_model_checksum(total, span, values)
+    expected = sum((2 * index + 1) * word for index, word in zip(span, bits))
+    assert int(total) % 2**64 == expected % 2**64

@@ -1,10 +1,9 @@
-"""Tests DDP training loops that know nothing of tacit, in a drop-in job."""
+"""Tests DDP training loops that know nothing of tacit."""
 
 import copy
 import functools
 import gc
 import io
-import threading
 import time
 
 import pytest
@@ -16,14 +15,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import devices
-import drop_in
-import papers
-import tacit.torch
-from drop_in import SLOW
-from tacit.torch._device._group import close_gloo_connections
-from tacit.torch._drop_in._part import Stage
-from tacit.torch._drop_in._training import Training
-from training import batch, loss_of, make_model, make_optimizer, values_of
+import launch
+from launch import sparse
+from tacit.torch._intercept._training import Training
+from training import batch, loss_of, make_model, make_optimizer, train, values_of
 
 PARALLEL = {"method": "parallel"}
 
@@ -37,7 +32,7 @@ class FirstLayer(nn.Linear):
 
 
 def wide_model(seed=1):
-    """Return a model whose gradients would take seconds on a `SLOW` link."""
+    """Return a model that is much larger than its sparse messages."""
     torch.manual_seed(seed)
     model = nn.Sequential(FirstLayer(10, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 3))
     return model.to(devices.current)
@@ -47,16 +42,8 @@ def adam(parameters, **options):
     return torch.optim.Adam(parameters, 0.002, **options)
 
 
-def train(model, optimizer, steps):
-    for step in steps:
-        optimizer.zero_grad()
-        loss_of(model, step).backward()
-        time.sleep(0.02)
-        optimizer.step()
-
-
 def parts():
-    return next(one for one in gc.get_objects() if type(one) is Training)._parts
+    return Training.current._parts
 
 
 def summary(model):
@@ -103,17 +90,31 @@ def mixed_precision_loop(skips_sync):
     return [*values_of(model), *values_of(ema), *statistics, scaler.get_scale()]
 
 
+@functools.cache
+def mixed_precision_with_ddp(skips_sync):
+    return launch.run_with_gloo(mixed_precision_loop, 4, skips_sync=skips_sync)
+
+
 @pytest.mark.parametrize(
-    ("nodes", "settings", "skips_sync"),
+    ("machines", "flags", "skips_sync"),
     [
         ((2, 2), PARALLEL, True),
         ((1, 3), PARALLEL, False),
-        ((1, 1, 1, 1), PARALLEL | {"nodes_per_site": 2}, True),
+        ((1, 1, 1, 1), PARALLEL | {"ranks_per_site": 2}, True),
+        ((4,), PARALLEL | {"ranks_per_site": 2}, False),
+        ((4,), PARALLEL | {"ranks_per_site": 1}, True),
+    ],
+    ids=[
+        "machines",
+        "unequal machines",
+        "two machines per site",
+        "two ranks per site",
+        "one rank per site",
     ],
 )
-def test_parallel_matches_ddp(nodes, settings, skips_sync):
-    expected = drop_in.run_with_gloo(mixed_precision_loop, 4, skips_sync=skips_sync)
-    actual = drop_in.run(mixed_precision_loop, nodes, settings, skips_sync=skips_sync)
+def test_parallel_matches_ddp(machines, flags, skips_sync):
+    expected = mixed_precision_with_ddp(skips_sync)
+    actual = launch.run(mixed_precision_loop, machines, flags, skips_sync=skips_sync)
     assert expected[0][-1] == 2**15
     for own, reference in zip(actual, expected):
         assert own == pytest.approx(reference, abs=1e-5)
@@ -144,8 +145,8 @@ def gan(steps):
 
 @pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
 def test_several_models_and_optimizers_match_ddp(method):
-    expected, _ = drop_in.run_with_gloo(gan, 2, steps=10)
-    for values in drop_in.run(gan, settings={"method": method}, steps=10):
+    expected, _ = launch.run_with_gloo(gan, 2, steps=10)
+    for values in launch.run(gan, flags={"method": method}, steps=10):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
@@ -169,8 +170,8 @@ def unusual_passes():
 
 @pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
 def test_unusual_passes_match_ddp(method):
-    expected, _ = drop_in.run_with_gloo(unusual_passes, 2)
-    for values in drop_in.run(unusual_passes, settings={"method": method}):
+    expected, _ = launch.run_with_gloo(unusual_passes, 2)
+    for values in launch.run(unusual_passes, flags={"method": method}):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
@@ -184,7 +185,7 @@ def distributed_checkpoint():
 
 
 def test_a_distributed_checkpoint_has_the_tensors_of_the_first_site():
-    assert drop_in.run(distributed_checkpoint) == 2 * [values_of(make_model(seed=0))]
+    assert launch.run(distributed_checkpoint) == 2 * [values_of(make_model(seed=0))]
 
 
 def sharded(shape, is_wide):
@@ -207,52 +208,14 @@ def sharded(shape, is_wide):
 @pytest.mark.fsdp
 @pytest.mark.parametrize("shape", [(2, 2), (4, 1)])
 def test_fsdp_replicates_across_sites(shape):
-    expected, *_ = drop_in.run_with_gloo(sharded, 4, shape=shape, is_wide=False)
-    for values in drop_in.run(sharded, (2, 2), PARALLEL, shape=shape, is_wide=False):
+    expected, *_ = launch.run_with_gloo(sharded, 4, shape=shape, is_wide=False)
+    for values in launch.run(sharded, (2, 2), PARALLEL, shape=shape, is_wide=False):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.fsdp
 def test_auto_trains_a_sharded_model():
-    check_one_model(drop_in.run(sharded, (2, 2), SLOW, shape=(2, 2), is_wide=True))
-
-
-def paper_loop(steps):
-    model = DistributedDataParallel(make_model())
-    optimizer = papers.sgd(model, lr=0.1, momentum=0.9)
-    scaler = torch.amp.GradScaler("cpu", growth_interval=7)
-    for step in range(steps):
-        optimizer.zero_grad()
-        scaler.scale(loss_of(model, step)).backward()
-        scaler.step(optimizer)
-        scaler.update()
-    return values_of(model)
-
-
-PAPERS = {
-    "gossip-pga": functools.partial(papers.gossip_pga, period=6),
-    'topology = "one_peer"\nschedule = "aga(warmup=10, loss=batch)"': functools.partial(
-        papers.gossip_aga, initial_period=4, warmup=10
-    ),
-    "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
-    "adpsgd": functools.partial(papers.adpsgd, initial_period=4, sampling_steps=15),
-    'gradients = "two_means"\nschedule = "every(64)"': papers.a2sgd,
-}
-
-
-@pytest.mark.parametrize("method", PAPERS, ids=["pga", "aga", "lupa", "adpsgd", "a2sgd"])
-def test_the_methods_of_the_papers_match_their_references(method):
-    steps = 60
-    workers = papers.Workers(
-        make_model(), 4, lambda rank, step: batch(step, rank), lambda _: 0.1, momentum=0.9
-    )
-    PAPERS[method](workers, steps)
-    settings = {"method": method}
-    if method == "adpsgd":
-        settings["steps"] = steps
-        workers.average(steps)  # the last step is known
-    actual = drop_in.run(paper_loop, (1, 1, 1, 1), settings, steps=steps)
-    torch.testing.assert_close(torch.tensor(actual), workers.x, atol=1e-4, rtol=0)
+    check_one_model(launch.run(sharded, (2, 2), sparse(), shape=(2, 2), is_wide=True))
 
 
 def overflow_on_one_site(is_fused):
@@ -264,7 +227,6 @@ def overflow_on_one_site(is_fused):
         optimizer.zero_grad()
         loss = loss_of(lambda inputs: model(inputs).half().float(), step)
         scaler.scale(loss * (1e6 if dist.get_rank() == 1 and step in (0, 20) else 1)).backward()
-        time.sleep(0.02)
         scaler.step(optimizer)
         scale = scaler.get_scale()
         scaler.update()
@@ -277,7 +239,7 @@ def overflow_on_one_site(is_fused):
 
 @pytest.mark.parametrize("is_fused", [False, True])
 def test_a_float16_overflow_on_one_site_keeps_the_sites_in_step(is_fused):
-    check_one_model(drop_in.run(overflow_on_one_site, settings=SLOW, is_fused=is_fused))
+    check_one_model(launch.run(overflow_on_one_site, flags=sparse(), is_fused=is_fused))
 
 
 def variation(case):
@@ -300,22 +262,33 @@ def variation(case):
     elif case == "evaluation" and dist.get_rank() == 0:
         trained = copy.deepcopy(module.state_dict())
         module.load_state_dict(wide_model(seed=5).state_dict())
-        time.sleep(12)  # longer than any timeout for heartbeats
         torch.save(module, io.BytesIO())
         module.load_state_dict(trained)
+    elif case == "pause" and dist.get_rank() == 0:
+        time.sleep(12)  # longer than a native program's timeout for heartbeats
     train(model, optimizer, range(20, 70))
     assert len(parts()) == 1 + (case == "unfreeze")
     return summary(model)
 
 
-@pytest.mark.parametrize("case", ["compile", "hook", "unfreeze", "new model", "evaluation"])
+@pytest.mark.parametrize(
+    "case",
+    [
+        "compile",
+        "hook",
+        "unfreeze",
+        "new model",
+        "evaluation",
+        pytest.param("pause", marks=pytest.mark.full),
+    ],
+)
 def test_auto_trains_one_model(case):
-    nodes = (2, 1) if case in ("hook", "evaluation") else (1, 1)
-    check_one_model(drop_in.run(variation, nodes, SLOW, case=case))
+    machines = (2, 1) if case in ("hook", "evaluation", "pause") else (1, 1)
+    check_one_model(launch.run(variation, machines, sparse(), case=case))
 
 
 def test_the_check_notices_sites_that_train_alone():
-    ranks = drop_in.attempt(variation, settings={"method": 'schedule = "every(500)"'}, case="")
+    ranks = launch.attempt(variation, flags={"method": 'schedule = "every(500)"'}, case="")
     with pytest.raises(AssertionError, match="far apart"):
         check_one_model([rank["result"] for rank in ranks])
 
@@ -329,7 +302,7 @@ def return_to_checkpoint():
 
 
 def test_loaded_weights_replace_the_shared_model():
-    assert drop_in.run(return_to_checkpoint, settings=SLOW) == [True, True]
+    assert launch.run(return_to_checkpoint, flags=sparse()) == [True, True]
 
 
 def reload_first_rank(loading_ranks):
@@ -345,37 +318,10 @@ def reload_first_rank(loading_ranks):
 
 
 def test_all_ranks_must_load_the_current_weights_of_rank_0():
-    settings = {"method": 'schedule = "every(4)"'}
-    assert drop_in.run(reload_first_rank, settings=settings, loading_ranks=[0, 1]) == [True, True]
-    for rank in drop_in.attempt(reload_first_rank, settings=settings, loading_ranks=[0]):
+    flags = {"method": 'schedule = "every(4)"'}
+    assert launch.run(reload_first_rank, flags=flags, loading_ranks=[0, 1]) == [True, True]
+    for rank in launch.attempt(reload_first_rank, flags=flags, loading_ranks=[0]):
         assert "after load_state_dict" in rank["error"]
-
-
-def speed_up(corrupts):
-    """Take steps that are at first much longer than an all-reduce, and then much shorter."""
-    model = DistributedDataParallel(wide_model())
-    optimizer = adam(model.parameters())
-    for step in range(2):
-        time.sleep(5)
-        train(model, optimizer, [step])
-    synchronous = hash(tuple(values_of(model)))
-
-    def corrupt_first_local_step(*_):
-        if corrupts and dist.get_rank() == 1 and parts()[0].stage == Stage.BEGUN and not corrupted:
-            corrupted.append(model.module[0].bias.data.fill_(torch.nan))
-
-    corrupted = []
-    optimizer.register_step_pre_hook(corrupt_first_local_step)
-    train(model, optimizer, range(2, 70))
-    assert bool(corrupted) == (corrupts and dist.get_rank() == 1)
-    return synchronous, summary(model)
-
-
-@pytest.mark.parametrize("corrupts", [False, True])
-def test_auto_averages_gradients_until_the_link_is_too_slow(corrupts):
-    synchronous, summaries = zip(*drop_in.run(speed_up, settings={"mbit": 12}, corrupts=corrupts))
-    assert synchronous[0] == synchronous[1]
-    check_one_model(summaries)
 
 
 def train_in_epochs(case):
@@ -404,7 +350,7 @@ def train_in_epochs(case):
     ("case", "result"), [("plateau", [7, 0.0002]), ("agreed stop", [2, 0.002])]
 )
 def test_sites_make_the_same_decisions(case, result):
-    assert drop_in.run(train_in_epochs, settings=SLOW, case=case) == [result, result]
+    assert launch.run(train_in_epochs, flags=sparse(), case=case) == [result, result]
 
 
 @pytest.mark.parametrize(
@@ -412,13 +358,13 @@ def test_sites_make_the_same_decisions(case, result):
     [
         ("stop", "auto", "has reached the end of the script"),
         ("stop", "parallel", "has reached the end of the script"),
-        ("barrier", "diloco", "has reached barrier at drop_in_training_test.py"),
+        ("barrier", "diloco", "has reached barrier at training_test.py"),
         ("lr", "auto", "learning rates"),
     ],
 )
 def test_different_decisions_are_an_error_with_a_remedy(case, method, message):
-    settings = SLOW if method == "auto" else {"method": method}
-    for rank in drop_in.attempt(train_in_epochs, settings=settings, case=case):
+    flags = sparse() if method == "auto" else {"method": method}
+    for rank in launch.attempt(train_in_epochs, flags=flags, case=case):
         assert message in rank["error"]
         assert "all-reduce or broadcast" in rank["error"]
 
@@ -434,8 +380,6 @@ def unsupported(case):
         from torch.distributed.optim import ZeroRedundancyOptimizer
 
         ZeroRedundancyOptimizer(module.parameters(), torch.optim.Adam)
-    elif case == "site":
-        tacit.torch.Site(module, optimizer, batch_size=8)
     elif case == "shapes":
         module = nn.Linear(10, 3 + dist.get_rank())
     elif case in ("options", "later options", "second optimizer"):
@@ -461,7 +405,6 @@ def unsupported(case):
     [
         ("fsdp", "fully_shard is not supported, because sharding across sites"),
         ("zero", "ZeroRedundancyOptimizer is not supported"),
-        ("site", "synchronizes its sites already"),
         ("shapes", "other shapes"),
         ("resume", "--share"),
         ("options", "weight_decay is [0.0"),
@@ -473,7 +416,7 @@ def unsupported(case):
     ],
 )
 def test_what_would_train_wrongly_fails_at_the_start(case, message):
-    for rank in drop_in.attempt(unsupported, case=case):
+    for rank in launch.attempt(unsupported, case=case):
         assert message in rank["error"]
 
 
@@ -504,7 +447,7 @@ def update_second_model():
 
 
 def test_a_later_model_needs_an_optimizer_too():
-    for rank in drop_in.attempt(update_second_model):
+    for rank in launch.attempt(update_second_model):
         assert "without passing them to a torch.optim.Optimizer" in rank["error"]
 
 
@@ -518,7 +461,7 @@ def test_a_later_model_needs_an_optimizer_too():
     ],
 )
 def test_steps_that_tacit_does_not_see_are_an_error(case, message):
-    for rank in drop_in.attempt(hidden_steps, settings=SLOW, case=case):
+    for rank in launch.attempt(hidden_steps, flags=sparse(), case=case):
         assert message in rank["error"]
 
 
@@ -550,20 +493,17 @@ def change_after_training(case):
 
 @pytest.mark.parametrize("case", ["second step", "average", "load", "convert", "unwrapped"])
 def test_other_changes_of_the_weights_are_allowed(case):
-    drop_in.run(change_after_training, settings=SLOW, case=case)
+    launch.run(change_after_training, flags=sparse(), case=case)
 
 
 def uneven_inputs():
     model = DistributedDataParallel(make_model())
-    try:
-        with model.join():
-            train(model, make_optimizer(model), range(4 - dist.get_rank() % 2))
-    finally:  # a real rank would exit, and so end the other's wait
-        threading.Timer(1, close_gloo_connections, [model.process_group]).start()
+    with model.join():
+        train(model, make_optimizer(model), range(4 - dist.get_rank() % 2))
 
 
 def test_uneven_inputs_are_an_error():
-    errors = [rank["error"] for rank in drop_in.attempt(uneven_inputs, (2, 2))]
+    errors = [rank["error"] for rank in launch.attempt(uneven_inputs, (2, 2))]
     assert all("join() is not supported with uneven inputs" in error for error in errors[1::2])
 
 
@@ -572,7 +512,7 @@ def create_galore():
 
 
 def test_an_optimizer_that_projects_its_gradients_gets_one_warning():
-    first, second = (rank["warnings"] for rank in drop_in.attempt(create_galore))
+    first, second = (rank["warnings"] for rank in launch.attempt(create_galore))
     assert ["GaLore" in message for message in first + second] == [True]
 
 
@@ -582,13 +522,12 @@ def warm_up_after_backward():
     for step in range(12):
         optimizer.zero_grad()
         loss_of(model, step).backward()
-        time.sleep(0.1)
         optimizer.param_groups[0]["lr"] = 1e-6 * (step + 1)
         optimizer.step()
 
 
 def test_a_learning_rate_that_is_set_after_the_backward_pass_does_not_look_unstable():
-    drop_in.run(warm_up_after_backward, settings=drop_in.SLOW)
+    launch.run(warm_up_after_backward, flags=sparse())
 
 
 def questionable(case):
@@ -619,9 +558,7 @@ def questionable(case):
     ],
 )
 def test_warns_once(case, message):
-    first, _ = drop_in.attempt(
-        questionable, settings={"method": 'schedule = "every(500)"'}, case=case
-    )
+    first, _ = launch.attempt(questionable, flags={"method": 'schedule = "every(500)"'}, case=case)
     assert "error" not in first
     (warning,) = first["warnings"]
     assert message in warning

@@ -1,8 +1,6 @@
 """Tests the launchers of unmodified DDP scripts."""
 
 import contextlib
-import io
-import json
 import os
 import pathlib
 import re
@@ -19,25 +17,16 @@ import types
 import pytest
 import torch
 
-import drop_in
 import job
-import tacit
-from drop_in import EXAMPLE, Machine
-from job import PROGRAM
-from sites import free_port, wait_until
-from tacit.torch._drop_in import _copies, _rank, _trial
-from tacit.torch._drop_in._intercept import observe_skipped_steps, observe_steps
-from tacit.torch._drop_in._record import _Recorder
-from tacit.torch._drop_in._script import Script
-from training import recorded_warnings
+import launch
+from launch import EXAMPLE, LAUNCH, ROOT, Machine, free_port, local_job
+from tacit.torch._intercept._training import Training
+from tacit.torch._job import _copies
+from tacit.torch._launch import _rank
+from tacit.torch._launch._script import Script
+from training import machine, make_model, make_optimizer, rank, train, values_of
 
-ROOT = EXAMPLE.parents[1]
-LAUNCH = [PROGRAM, "launch"]
 RESTARTS = ["--max-restarts=1", "--share=saved.pt"]
-
-
-def local_job():
-    return ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
 
 
 def losses_of(output):
@@ -92,20 +81,20 @@ def shared_files():
 
 
 def share_from_own_directory():
-    rank = os.environ["RANK"]
+    name = str(rank())
     own = {"0": {"a": "new", "b/c": 5_000_000 * "c", "empty": ""}, "1": {"a": "old", "own": "1"}}
-    os.mkdir(rank)
-    os.chdir(rank)
-    for name, text in own.get(rank, {}).items():
-        path = pathlib.Path("out", name)
+    os.mkdir(name)
+    os.chdir(name)
+    for file, text in own.get(name, {}).items():
+        path = pathlib.Path("out", file)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    settings = {"share": ["out", "missing"]}
-    return drop_in.run_rank("drop_in_launch_test.shared_files", (1, 1, 1), settings, {})["result"]
+    return launch.run_rank(job.name_of(shared_files))["result"]
 
 
 def test_share_replaces_only_the_files_of_the_first_machine():
-    first, second, third = drop_in.job.run("drop_in_launch_test.share_from_own_directory", 3)
+    flags = {"share": ["out", "missing"]}
+    first, second, third = launch.run_ranks(share_from_own_directory, (1, 1, 1), flags)
     assert first["out/a"] == "new"
     assert [second == first | {"out/own": "1"}, third == first] == [True, True]
 
@@ -116,20 +105,20 @@ def shared_links():
     return os.readlink("out/latest"), weights
 
 
-def share_links(path):
-    rank = os.environ["RANK"]
-    out = pathlib.Path(rank, "out").absolute()
+def share_links():
+    name = str(rank())
+    out = pathlib.Path(name, "out").absolute()
     (out / "step1").mkdir(parents=True)
-    if rank == "0":
+    if rank() == 0:
         for directory in (out / "step2", out.with_name("outside")):
             directory.mkdir()
             (directory / "weights").write_text(directory.name)
         (out / "best").symlink_to(out / "step2")
         (out / "data").symlink_to("../outside")
         (out / "data/cycle").symlink_to(".")
-    (out / "latest").symlink_to("step2" if rank == "0" else "step1")
-    os.chdir(rank)
-    return drop_in.run_rank("drop_in_launch_test.shared_links", (1, 1), {"share": [path]}, {})
+    (out / "latest").symlink_to("step2" if rank() == 0 else "step1")
+    os.chdir(name)
+    return launch.run_rank(job.name_of(shared_links))
 
 
 @pytest.mark.parametrize(
@@ -140,12 +129,12 @@ def share_links(path):
     ],
 )
 def test_share_copies_links_to_directories(path, expected):
-    _, second = job.run("drop_in_launch_test.share_links", 2, path=path)
+    _, second = launch.run_ranks(share_links, (1, 1), {"share": path})
     assert second["result"] == ["step2", expected]
 
 
 def share_slowly():
-    """Copy for longer than any wait may take. The second rank of each node takes no part."""
+    """Copy for longer than any wait may take. The second rank of each machine takes no part."""
     _copies._STALL_S = 2
     _copies._PIECE_BYTES = 50_000
     original = _rank.Collectives
@@ -156,17 +145,17 @@ def share_slowly():
         return collectives
 
     _rank.Collectives = impatient
-    os.makedirs(node := str(int(os.environ["RANK"]) // 2), exist_ok=True)
-    os.chdir(node)
-    if os.environ["RANK"] == "0":
+    os.makedirs(str(machine()), exist_ok=True)
+    os.chdir(str(machine()))
+    if rank() == 0:
         pathlib.Path("saved").write_text(500_000 * "x")
-    settings = {"share": ["saved"], "mbit": 1}
-    return drop_in.run_rank("drop_in_launch_test.shared_files", (2, 2), settings, {})
+    return launch.run_rank(job.name_of(shared_files))
 
 
+@pytest.mark.full
 def test_a_copy_that_makes_progress_does_not_time_out():
-    for rank in job.run("drop_in_launch_test.share_slowly", 4):
-        assert rank.get("result") == {"saved": 500_000 * "x"}, rank.get("error")
+    for outcome in launch.run_ranks(share_slowly, (2, 2), {"share": "saved", "mbit": 1}):
+        assert outcome.get("result") == {"saved": 500_000 * "x"}, outcome.get("error")
 
 
 def run_on_two_machines(directory, source, name="train.py", **variables):
@@ -174,23 +163,24 @@ def run_on_two_machines(directory, source, name="train.py", **variables):
     script = directory / name
     script.write_text(source)
     script.chmod(0o755)
-    variables["PATH"] = f"{directory}:{os.path.dirname(PROGRAM)}:{os.environ['PATH']}"
+    variables["PATH"] = f"{directory}:{os.path.dirname(job.PROGRAM)}:{os.environ['PATH']}"
     command = [script if script.suffix else name, "--log", "-m"]
     with Machine(directory / "a", *LAUNCH, *local_job(), *command, **variables) as first:
         line = first.wait_for(r"(?m)^  (TACIT_INVITATION=.*)\n")[1]
         with Machine(directory / "b", "sh", "-c", f"exec env {line}", **variables) as second:
-            codes = [machine.process.wait(600) for machine in (first, second)]
+            codes = [one.process.wait(600) for one in (first, second)]
             return codes, first.output + second.output
 
 
 LATE_SAVES = f"""#!{sys.executable}
-import atexit, os, sys, threading, time, torch, torch.distributed as dist
+import atexit, os, sys, threading, torch, torch.distributed as dist
 
 class Config:
     pass
 
 def save(name):
-    time.sleep(1)
+    if threading.current_thread() is not threading.main_thread():
+        threading.main_thread().join()
     total = torch.ones(1)
     dist.all_reduce(total, group=group)
     torch.save([Config(), total], name)
@@ -208,8 +198,8 @@ threading.Thread(target=save, args=["in a thread"]).start()
 def test_an_entry_point_ends_after_its_threads_and_exit_handlers(tmp_path):
     codes, output = run_on_two_machines(tmp_path, LATE_SAVES, "train-model")
     assert codes == [0, 0], output
-    for machine in "ab":
-        assert {path.name for path in (tmp_path / machine).iterdir()} == {
+    for name in "ab":
+        assert {path.name for path in (tmp_path / name).iterdir()} == {
             "log",
             "in a thread",
             "at exit",
@@ -234,7 +224,7 @@ elif __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    "launch",
+    "line",
     [
         "os.system(f'CHILD=1 {sys.executable} -m torch.distributed.run --standalone {__file__}')",
         "torch.multiprocessing.spawn(train)",
@@ -244,12 +234,12 @@ elif __name__ == "__main__":
     ],
     ids=["torchrun", "spawn", "fork", "own PYTHONPATH", "exec"],
 )
-def test_a_script_that_starts_its_own_launcher_is_an_error(tmp_path, launch):
+def test_a_script_that_starts_its_own_launcher_is_an_error(tmp_path, line):
     (tmp_path / "sitecustomize.py").write_text(
         "import os; os.environ['CUSTOMIZED'] = str(os.getpid())"
     )
     path = f"{tmp_path}:{os.environ['PYTHONPATH']}"
-    codes, output = run_on_two_machines(tmp_path, NESTED.format(launch), PYTHONPATH=path)
+    codes, output = run_on_two_machines(tmp_path, NESTED.format(line), PYTHONPATH=path)
     assert codes == [1, 1]
     assert "ConfigError: the script trains in a child process" in output
 
@@ -284,27 +274,31 @@ def test_a_script_that_trains_may_have_helpers_that_do_so_too(tmp_path):
     assert codes == [0, 0], output
 
 
-def introduce(version):
-    torch.__version__ = type(torch.__version__)(version)
-    with contextlib.redirect_stderr(io.StringIO()) as output:
-        network = types.SimpleNamespace(site=0, sites=[[0], [1]], size=2, restarts=0)
-        _rank._introduce(network)
-    return "is newer than" in output.getvalue()
-
-
-def test_an_untested_release_of_pytorch_gets_a_notice():
+def test_an_untested_release_of_pytorch_gets_a_notice(monkeypatch, caplog):
+    caplog.set_level("INFO", "tacit")
     major, minor = _rank.NEWEST_TESTED_TORCH
     assert f"torch=={major}.{minor}." in (ROOT / "tests/requirements-torch-newest.txt").read_text()
-    versions = f"{major}.{minor}.1+cpu", f"{major}.{minor + 1}.0a0"
-    calls = [["drop_in_launch_test.introduce", {"version": version}] for version in versions]
-    assert job.run_all(calls, 1) == [(False,), (True,)]
+    network = types.SimpleNamespace(rank=0, site=0, sites=[[0], [1]], size=2, restarts=0)
+    for version, is_newer in (f"{major}.{minor}.1+cpu", False), (f"{major}.{minor + 1}.0a0", True):
+        monkeypatch.setattr(torch, "__version__", version)
+        _rank._introduce(network)
+        assert ("is newer than" in caplog.text) == is_newer
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--nnodes=2:4", EXAMPLE], "--nnodes must be one number"),
+        (["--nnodes=2:4", EXAMPLE], "--nnodes must be one positive number"),
+        (["--ranks-per-site=0", EXAMPLE], "--ranks-per-site"),
+        (["--ranks-per-site=two", EXAMPLE], "--ranks-per-site"),
+        (
+            ["--nproc-per-node=4", "--ranks-per-site=3", EXAMPLE],
+            "3 does not divide the job's 4 ranks",
+        ),
+        (
+            ["--nproc-per-node=2", "--ranks-per-site=4", EXAMPLE],
+            "4 does not divide the job's 2 ranks",
+        ),
         (["--nnodes", "2", "--method", "gosip", EXAMPLE], "gossip"),
         (["--nnodes=2", "--method=adpsgd", EXAMPLE], "pass --steps"),
         (["--nnodes=2", "missing.py"], "missing.py does not exist"),
@@ -313,31 +307,89 @@ def test_an_untested_release_of_pytorch_gets_a_notice():
     ],
 )
 def test_a_mistake_gets_one_line(tmp_path, arguments, message):
-    with Machine(tmp_path, *LAUNCH, *arguments) as machine:
-        (line,) = machine.finish(1).splitlines()
+    with Machine(tmp_path, *LAUNCH, *arguments) as launcher:
+        assert launcher.process.wait(job.TIMEOUT_S) != 0
+    (line,) = launcher.output.splitlines()
     assert message in line
+
+
+def describe_site():
+    """Return the ranks of DDP, and the model after local steps."""
+    model = torch.nn.parallel.DistributedDataParallel(make_model())
+    train(model, make_optimizer(model), range(3))
+    members = torch.distributed.get_process_group_ranks(model.process_group)
+    return members, values_of(model), Training.current is not None
+
+
+@pytest.mark.parametrize(
+    ("machines", "ranks_per_site", "sites"),
+    [
+        ([3], None, [[0, 1, 2]]),
+        ([2, 1], None, [[0, 1], [2]]),
+        ([2, 1], 1, [[0], [1], [2]]),
+        ([4], 2, [[0, 1], [2, 3]]),
+        ([1, 1, 2], 2, [[0, 1], [2, 3]]),
+        ([1, 1], 2, [[0, 1]]),
+    ],
+    ids=str,
+)
+def test_ddp_spans_the_ranks_of_a_site(machines, ranks_per_site, sites):
+    flags = {"method": 'schedule = "every(4)"', "ranks_per_site": ranks_per_site or []}
+    results = [one["result"] for one in launch.attempt(describe_site, machines, flags)]
+    for members, values, is_intercepted in results:
+        assert [rank for rank, other in enumerate(results) if other[1] == values] == members
+        assert is_intercepted == (len(sites) > 1)
+    assert [members for members, *_ in results] == [site for site in sites for _ in site]
+
+
+def test_a_site_cannot_span_parts_of_machines():
+    with pytest.raises(RuntimeError, match="must lie within one machine, or consist of whole ones"):
+        launch.attempt(describe_site, [3, 1], {"ranks_per_site": 2})
+
+
+def run_under_torchrun(options):
+    """Set the variables of two machines with two ranks each."""
+    os.environ.update(
+        LOCAL_RANK=str(rank() % 2),
+        LOCAL_WORLD_SIZE="2",
+        GROUP_RANK=str(rank() // 2),
+        GROUP_WORLD_SIZE="2",
+        TACIT_PORT=os.environ["MASTER_PORT"],
+    )
+    return launch.run_rank(job.name_of(describe_site), options=options)
+
+
+def test_the_ranks_of_torchrun_need_no_other_launcher():
+    options = {"method": 'schedule = "every(3)"', "ranks_per_site": 1}
+    results = [one["result"] for one in job.run(run_under_torchrun, 4, options=options)]
+    assert results == [[[rank], results[0][1], True] for rank in range(4)]
+
+
+@pytest.mark.parametrize(("value", "message"), [(3, "does not divide"), (-1, "must be positive")])
+def test_the_ranks_of_torchrun_reject_invalid_ranks_per_site(value, message):
+    for outcome in job.run(run_under_torchrun, 4, options={"ranks_per_site": value})[::2]:
+        assert message in outcome["error"]
 
 
 def resume_on_the_first_machine():
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
     optimizer = torch.optim.Adam(model.parameters())
-    if os.environ["RANK"] == "0":
+    if rank() == 0:
         optimizer.state[model.module.bias]["step"] = torch.tensor(7)
     model(torch.ones(2)).sum().backward()
 
 
 def forget_to_resume():
-    words = {"0": "--out a --seed 1 --resume last.pt", "1": "--out b --seed 1"}[os.environ["RANK"]]
-    script = "drop_in_launch_test.resume_on_the_first_machine"
-    return drop_in.run_rank(script, (1, 1), {}, {}, command_line=words.split())
+    words = ["--out a --seed 1 --resume last.pt", "--out b --seed 1"][rank()].split()
+    return launch.run_rank(job.name_of(resume_on_the_first_machine), command_line=words)
 
 
 def test_a_forgotten_argument_is_named_in_the_error():
-    for rank in job.run("drop_in_launch_test.forget_to_resume", 2):
+    for outcome in launch.run_ranks(forget_to_resume, (1, 1)):
         difference = "`--out b` instead of `--out a`; it lacks `--resume last.pt`"
-        assert re.search("resume from different states.*--share", rank["error"])
-        assert rank["error"].endswith(difference)
-        assert [message.endswith(difference) for message in rank["warnings"]] == [True]
+        assert re.search("resume from different states.*--share", outcome["error"])
+        assert outcome["error"].endswith(difference)
+        assert [message.endswith(difference) for message in outcome["warnings"]] == [True]
 
 
 @pytest.mark.full
@@ -353,30 +405,6 @@ def test_torchrun_starts_sites(tmp_path):
         assert "tacit: 15 steps" in first.finish()
 
 
-def record_overflows(directory):
-    """Train two optimizers on one constant loss, with two overflows."""
-    recorder = _Recorder()
-    observe_steps(recorder)
-    observe_skipped_steps(recorder)
-    weights = [torch.zeros(size, requires_grad=True) for size in (10, 1000)]
-    optimizers = [torch.optim.SGD([one], 0) for one in weights]
-    scaler = torch.amp.GradScaler("cpu")
-    for step in range(6):
-        scaler.scale(1 + torch.cat(weights).sum() * (1e38 if step in (1, 2) else 1)).backward()
-        for optimizer in optimizers:
-            scaler.step(optimizer)
-            optimizer.zero_grad()
-        scaler.update()
-    recorder.save(pathlib.Path(directory, "record"))
-
-
-def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
-    job.run("drop_in_launch_test.record_overflows", 1, directory=str(tmp_path))
-    record = json.loads((tmp_path / "record").read_text())
-    assert record["losses"] == 6 * [1]
-    assert record["gradient_bytes"] == 4040
-
-
 def run_script(path):
     Script(path, False, []).run()
     return sys.argv[-1]() is not None
@@ -388,103 +416,7 @@ def test_the_variables_of_a_script_outlive_it(end, tmp_path):
     script.write_text(
         f"import sys, weakref\nmodel = set()\nsys.argv.append(weakref.ref(model))\n{end}"
     )
-    assert job.run("drop_in_launch_test.run_script", 1, path=str(script)) == (True,)
-
-
-def test_a_trial_reports_runs_that_cannot_be_compared():
-    def compare(losses):
-        with recorded_warnings() as messages:
-            _trial._check_comparable(_trial._Run([3, 2, 1], [], 0), _trial._Run(losses, [], 0))
-        return "".join(messages)
-
-    assert not compare([3, 2.5, 2])
-    assert "fixed seed" in compare([1, 1, 1])
-    with pytest.raises(tacit.ConfigError, match="DDP took 3 steps, but tacit 2"):
-        compare([3, 2])
-
-
-def test_a_trial_without_matplotlib_prints_its_table(tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "matplotlib", None)
-    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(_trial, "_train", lambda *_: _trial._Run([3, 2], [0, 1], 4))
-    with recorded_warnings() as messages:
-        _trial.main()
-    assert "matplotlib is not installed" in "".join(messages)
-    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
-    assert not (tmp_path / "loss.svg").exists()
-
-
-@pytest.mark.parametrize("error", [tacit.Error("failed"), KeyboardInterrupt()])
-def test_a_trial_that_fails_reports_its_finished_runs(error, tmp_path, monkeypatch, capsys):
-    def train(name, *_):
-        if name == "ddp":
-            raise error
-        return _trial._Run([3, 2], [0, 1], 4)
-
-    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(_trial, "_train", train)
-    with pytest.raises(SystemExit, match="failed|130"):
-        _trial.main()
-    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
-
-
-UNCLEAN_EXITS = """
-import atexit, os, signal, sys, time, torch, torch.distributed as dist
-
-assert sys.argv[2:] == ["--log", "-m", "--"], sys.argv
-dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
-optimizer = torch.optim.SGD(model.parameters(), 0.01)
-for _ in range(20 // dist.get_world_size()):
-    model(torch.ones(8)).backward()
-    optimizer.step()
-if sys.argv[1] == "ddp" and dist.get_rank() == 1:
-    atexit.register(os.abort)
-elif sys.argv[1] == "one":
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    open(f"{os.getpid()}.pid", "w")
-    atexit.register(time.sleep, 3600)
-"""
-
-
-@pytest.mark.full
-def test_a_trial_survives_scripts_that_abort_or_hang_at_their_exit(tmp_path):
-    (tmp_path / "train.py").write_text(UNCLEAN_EXITS)
-    script = ["train.py", "{run}", "--log", "-m", "--"]
-    with Machine(tmp_path, PROGRAM, "trial", "--mbit=100", *script) as trial:
-        output = trial.finish()
-    assert output.count("has not exited cleanly") == 2
-    assert re.search(r"unlimited link +10 .*\ntacit, 100 Mbit/s +10 .*\none machine +20 ", output)
-    (path,) = tmp_path.glob("*.pid")
-    wait_until(lambda: not pathlib.Path("/proc", path.stem, "cwd").exists(), 60)
-
-
-@pytest.mark.full
-def test_a_terminated_trial_stops_its_ranks(tmp_path):
-    (tmp_path / "train.py").write_text(
-        "import os, time; open(f'{os.getpid()}.pid', 'w'); time.sleep(600)"
-    )
-    with Machine(tmp_path, PROGRAM, "trial", "--mbit=1", "train.py") as trial:
-        wait_until(lambda: len(list(tmp_path.glob("*.pid"))) == 2, 300)
-        trial.process.terminate()
-        trial.finish(130)
-    assert not any(pathlib.Path("/proc", path.stem).exists() for path in tmp_path.glob("*.pid"))
-
-
-@pytest.mark.full
-def test_the_trial_of_the_quickstart_reaches_the_loss_of_ddp(tmp_path):
-    command = re.search(r"/tacit (trial .*)", (ROOT / "scripts/quickstart").read_text())[1]
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    with Machine(tmp_path, PROGRAM, *command.split()) as trial:
-        assert re.search(r"tacit, 2 Mbit/s +300 ", trial.finish())
-    ddp, own = (
-        losses_of((tmp_path / f"trial/{n}/node0.log").read_text()) for n in ("ddp", "tacit")
-    )
-    assert own[2] < ddp[1]
-    assert "INVITATION" not in (tmp_path / "trial/tacit/node0.log").read_text()
-    assert (tmp_path / "trial/loss.svg").read_text().count("line2d") > 6
+    assert job.run(run_script, 1, path=str(script)) == [True]
 
 
 def capture(interface):
@@ -534,7 +466,7 @@ def train_behind_firewalls(directory):
         assert first.output.count("this is site 0 of 3, with 2 of the job's 6 ranks") == 1
         third.kill()
         third = start(3, "--join", first.invitation())
-        assert all("copying saved.pt" in machine.finish() for machine in (second, third))
+        assert all("copying saved.pt" in one.finish() for one in (second, third))
         output = first.finish()
     assert "forwards the traffic between host2, host3" in output
     assert re.findall(r"epoch (\d):", output) == list("01234")

@@ -1,0 +1,136 @@
+"""Tests `tacit.torch.averaged_model`."""
+
+import contextlib
+import copy
+
+import pytest
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+import launch
+from tacit.torch import averaged_model
+from training import Weights, loss_of, make_model, make_optimizer, rank, take_step, train, values_of
+
+
+def state_of(model):
+    return {name: tensor.tolist() for name, tensor in model.state_dict().items()}
+
+
+def visit_average():
+    """Train with and without blocks. Return the states before and within the first."""
+    finals = []
+    for has_blocks in (False, True):
+        module = make_model(norm=True)
+        model = DistributedDataParallel(module)
+        optimizer = make_optimizer(model, "adam")
+        train(model, optimizer, range(5))
+        if has_blocks:
+            own = state_of(module)
+            with averaged_model():
+                with averaged_model():
+                    average = state_of(module)
+                assert state_of(module) == average
+                if rank() == 0:
+                    torch.save(module.state_dict(), "model.pt")
+                torch.distributed.barrier()
+            assert state_of(module) == own
+            assert {name: one.tolist() for name, one in torch.load("model.pt").items()} == average
+        for step in range(5, 12):
+            train(model, optimizer, [step])
+            if has_blocks:
+                with contextlib.suppress(KeyError), torch.inference_mode(), averaged_model():
+                    module.load_state_dict(make_model(seed=step, norm=True).state_dict())
+                    raise KeyError
+        finals.append(state_of(module))
+    assert finals[0] == finals[1], "the blocks have changed the course of training"
+    return own, average
+
+
+def run_visits(machines, flags):
+    """Return the ranks' own tensors by name, and their common average."""
+    ranks = launch.attempt(visit_average, machines, flags)
+    assert not any("error" in one for one in ranks), [one.get("traceback") for one in ranks]
+    states, averages = zip(*(one["result"] for one in ranks))
+    assert all(average == averages[0] for average in averages)
+    assert states[0]["0.weight"] != states[-1]["0.weight"]
+    own = {name: torch.tensor([state[name] for state in states]) for name in states[0]}
+    average = {name: torch.tensor(values) for name, values in averages[0].items()}
+    means = own["1.running_mean"]
+    torch.testing.assert_close(average["1.running_mean"], means.mean(0))
+    variance = own["1.running_var"].mean(0) + means.var(0, correction=0)
+    torch.testing.assert_close(average["1.running_var"], variance)
+    return own, average
+
+
+@pytest.mark.parametrize(
+    ("machines", "flags"),
+    [([4], {"method": "gossip", "ranks_per_site": 1}), ([2, 1], {"method": "local"})],
+    ids=["gossip", "unequal sites"],
+)
+def test_the_block_holds_the_mean_of_the_ranks_and_restores_their_own_models(machines, flags):
+    own, average = run_visits(machines, flags)
+    for name in ("0.weight", "1.weight", "3.bias"):
+        torch.testing.assert_close(average[name], own[name].mean(0))
+
+
+def test_with_auto_the_block_holds_the_shared_model_and_restores_the_ranks_own():
+    own, average = run_visits([2, 1], {"method": launch.planned({"bits": 3})})
+    initial = make_model(norm=True)[3].weight
+    mean = own["3.weight"].mean(0)
+    assert (average["3.weight"] - mean).norm() < 0.5 * (mean - initial).norm()
+
+
+def visit_large_model():
+    """Return the ranges of the weights in the block, before and after loading others."""
+    size = 200_000  # the ranks of a site divide their own weights while they hold the average
+    module = Weights(torch.ones(size))
+    model = DistributedDataParallel(module)
+    take_step(model, torch.optim.SGD(model.parameters()), torch.arange(float(size)))
+    ranges = []
+    for _ in range(2):
+        own = module.flat()
+        with averaged_model():
+            ranges.append(list(map(float, module.flat().aminmax())))
+            module.double().float()
+        assert torch.equal(module.flat(), own)
+        module.load_state_dict({"tensors.0": torch.full((size,), 7.0)})
+    return ranges
+
+
+def test_with_auto_the_block_lacks_unsent_steps_but_has_loaded_weights():
+    flags = {"method": launch.recipe("auto", schedule="every(1000)")}
+    assert launch.run(visit_large_model, (2, 1), flags) == 3 * [[[1, 1], [7, 7]]]
+
+
+def misuse(case):
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+    train(model, optimizer, range(2))
+    if case == "before the step":
+        loss_of(model, 2).backward()
+    if case != "alone" or rank() == 0:
+        with averaged_model():
+            train(model, optimizer, [2] if case == "training" else [])
+    train(model, optimizer, range(3, 20))
+
+
+@pytest.mark.parametrize(
+    ("case", "message"),
+    [
+        ("before the step", "cannot begin between backward() and its step"),
+        ("training", "must not train within averaged_model()"),
+        ("alone", "has reached averaged_model() at averaged_model_test.py"),
+    ],
+)
+def test_misuse_fails_on_all_ranks(case, message):
+    for one in launch.attempt(misuse, flags={"method": "gossip"}, case=case):
+        assert message in one["error"]
+
+
+def test_without_a_job_the_block_does_nothing():
+    model = make_model()
+    expected = copy.deepcopy(model)
+    train(expected, make_optimizer(expected), range(2))
+    with averaged_model():
+        train(model, make_optimizer(model), range(2))
+    assert values_of(model) == values_of(expected)

@@ -1,4 +1,4 @@
-"""Runs the tagged code blocks of the multi-node and fault tolerance guides, such as `bash hosts`,
+"""Runs the tagged code blocks of the multi-node and fault tolerance guides, such as `bash manual`,
 on virtual hosts.
 """
 
@@ -14,11 +14,11 @@ import cluster
 
 GUIDES = pathlib.Path(__file__).parents[2] / "docs" / "guides"
 TEXT = (GUIDES / "multi-node.md").read_text() + (GUIDES / "fault-tolerance.md").read_text()
-BLOCK = re.compile(r"^```bash ([\w-]+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+BLOCKS = dict(re.findall(r"^```bash (\w+)\n(.*?)^```$", TEXT, re.DOTALL | re.MULTILINE))
+RESULTS = r"results: \S+, report:"
 
 # Emulates srun with two tasks on each of two hosts.
 SRUN = """#!/bin/bash
-while [[ $1 == -* ]]; do shift; done
 for task in 0 1 2 3; do
   SLURM_JOB_ID=77 SLURM_STEP_ID=0 SLURM_PROCID=$task \\
   SLURM_LOCALID=$((task % 2)) SLURM_NODEID=$((task / 2)) \\
@@ -32,18 +32,22 @@ exit "${code:-0}"
 """
 
 
-def blocks(tag):
-    """Returns the blocks with this tag, with the virtual hosts' addresses substituted."""
-    matches = [text for name, text in BLOCK.findall(TEXT) if name == tag]
-    return [text.replace("10.0.0.", "10.77.0.") for text in matches]
+def block(tag):
+    """Returns the block with this tag, with the virtual hosts' addresses substituted."""
+    return BLOCKS[tag].replace("10.0.0.", "10.77.0.")
 
 
-def script(block):
+def direct_command(launcher):
+    (line,) = (line for line in block("direct").splitlines() if line.startswith(launcher))
+    return line
+
+
+def script(commands):
     """Returns a script that runs lines ending in `# on HOST` there concurrently, and the rest on
     host 1. All must succeed.
     """
     lines = ["set -eu", "parts=()"]
-    for line in block.splitlines():
+    for line in commands.splitlines():
         remote = re.search(r"^(.*?) +# on (\S+)$", line)
         lines.append(
             f"on-host {remote[2]} sh -c {shlex.quote(remote[1])} & parts+=($!)" if remote else line
@@ -58,58 +62,71 @@ class DocsTestCase(cluster.HostsTestCase):
         programs = self.directory / "bin"
         programs.mkdir()
         (programs / "tacit").symlink_to(cluster.PROGRAM)
-        secret = self.directory / ".tacit.secret"
-        secret.write_text(self.secret)
-        secret.chmod(0o600)
         self.env = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(self.directory)}
 
-    def run_block(self, block, **env):
+    def use_secret(self):
         output = self.run_checked(
-            ["on-host", "1", "bash", "-c", script(block)], **{**self.env, **env}
+            ["bash", "-ec", block("secret") + "printenv TACIT_SECRET_FILE"], **self.env
         )
-        self.assertRegex(output, r"results: \S+, report:")
-        return output
+        self.env["TACIT_SECRET_FILE"] = output.strip()
 
-    def run_blocks(self, tag, **env):
-        matches = blocks(tag)
-        self.assertTrue(matches, f"the guides have no block `bash {tag}`")
-        return [self.run_block(block, **env) for block in matches]
+    def start_on(self, host, commands, **env):
+        return self.start(["on-host", str(host), "bash", "-c", script(commands)], **self.env, **env)
 
-    def secret_file(self):
-        return {"TACIT_SECRET_FILE": str(self.directory / ".tacit.secret")}
+    def assert_trains(self, first, *others):
+        """Waits for processes that must succeed, and returns the output of the first."""
+        for process in (first, *others):
+            self.assertEqual(self.finish(process), 0, process.output())
+        self.assertRegex(first.output(), RESULTS)
+        return first.output()
 
 
 class Commands(DocsTestCase):
-    def test_manual_start_on_one_machine(self):
-        self.run_blocks("manual")
+    def test_invitation(self):
+        first_command, other_command = block("invitation").splitlines()
+        first = self.start_on(1, first_command)
+        self.wait_until(lambda: "Or pass --join" in first.output(), [first])
+        invitation = re.search(r"TACIT_INVITATION=(\S+)", first.output())[1]
+        other = self.start_on(2, other_command.replace("SECRET@HOST:PORT", invitation))
+        self.assertRegex(self.assert_trains(first, other), r"(?m)^3 +host2 ")
 
-    def test_several_hosts(self):
-        for block in blocks("hosts"):
-            if "torchrun" not in block:
-                self.assertIn("host2", self.run_block(block))
+    def test_manual_start(self):
+        self.use_secret()
+        self.assertRegex(self.assert_trains(self.start_on(1, block("manual"))), r"(?m)^1 +host2 ")
 
     def test_slurm(self):
+        self.use_secret()
         srun = self.directory / "bin" / "srun"
         srun.write_text(SRUN)
         srun.chmod(0o700)
-        for output in self.run_blocks("slurm") + self.run_blocks("slurm_elastic"):
-            self.assertRegex(output, r"(?m)^3 +host2 ")
+        output = self.assert_trains(self.start_on(1, direct_command("srun")))
+        self.assertRegex(output, r"(?m)^3 +host2 ")
+
+    def test_supervised_ranks(self):
+        self.use_secret()
+        command = block("supervised").replace("/shared/", "").replace("60000", "600")
+        ranks = [self.start_on(rank + 1, command, INDEX=str(rank)) for rank in range(4)]
+        self.assertRegex(self.assert_trains(*ranks), r"(?m)^3 +host4 ")
 
     def test_every_tag_is_covered(self):
-        tags = {tag for tag, _ in BLOCK.findall(TEXT)}
         self.assertEqual(
-            tags,
-            {"manual", "hosts", "mpirun", "mpirun_hosts", "torchrun", "slurm", "slurm_elastic"},
+            set(BLOCKS), {"secret", "mpirun", "invitation", "direct", "manual", "supervised"}
         )
 
 
 @unittest.skipUnless(cluster.has_mpi(), "mpirun not found, or tacit was built without MPI")
 class Mpirun(DocsTestCase):
-    def test_on_one_host(self):
-        self.run_blocks("mpirun")
+    def test_native_program(self):
+        self.assertIn("mpi", self.assert_trains(self.start_on(1, direct_command("mpirun"))))
 
-    def test_on_several_hosts(self):
-        self.assertIn("host2", self.run_blocks("mpirun_hosts", **self.secret_file())[0])
+    def test_starts_a_launcher_on_each_host(self):
+        self.use_secret()
+        command = (
+            block("mpirun")
+            .replace("8", "2")
+            .replace("train.py", "--no-python tacit run --steps 100")
+        )
+        self.assertRegex(self.assert_trains(self.start_on(1, command)), r"(?m)^3 +host2 ")
 
 
 @unittest.skipUnless(
@@ -125,13 +142,10 @@ class Torchrun(DocsTestCase):
         if "without libuv" in probe.stderr:
             raise unittest.SkipTest("torchrun requires libuv, but PyTorch was built without it")
 
-    def test_on_one_host(self):
-        self.run_blocks("torchrun")
-
-    def test_on_several_hosts(self):
-        matches = [block for block in blocks("hosts") if "torchrun" in block]
-        self.assertEqual(len(matches), 1)
-        self.assertIn("host2", self.run_block(matches[0], **self.secret_file()))
+    def test_native_program(self):
+        self.use_secret()
+        output = self.assert_trains(self.start_on(1, direct_command("torchrun")))
+        self.assertRegex(output, r"(?m)^3 +host1 ")
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 on virtual hosts.
 """
 
+import json
 import os
 import pathlib
 import re
@@ -114,16 +115,19 @@ class Commands(DocsTestCase):
         )
 
 
-@unittest.skipUnless(cluster.has_mpi(), "mpirun not found, or tacit was built without MPI")
+@unittest.skipUnless(shutil.which("mpirun"), "mpirun not found")
 class Mpirun(DocsTestCase):
     def test_native_program(self):
-        self.assertIn("mpi", self.assert_trains(self.start_on(1, direct_command("mpirun"))))
+        self.use_secret()
+        self.assert_trains(self.start_on(1, direct_command("mpirun") + " --out job"))
+        run = json.loads((self.directory / "job/run.jsonl").read_text().splitlines()[0])
+        self.assertEqual((run["backend"], run["nodes"]), ("mpi" if cluster.has_mpi() else "tcp", 4))
 
     def test_starts_a_launcher_on_each_host(self):
         self.use_secret()
         command = (
             block("mpirun")
-            .replace("8", "2")
+            .replace("--nproc-per-node 8", "--nproc-per-node 2")
             .replace("train.py", "--no-python tacit run --steps 100")
         )
         self.assertRegex(self.assert_trains(self.start_on(1, command)), r"(?m)^3 +host2 ")

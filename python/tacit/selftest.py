@@ -26,16 +26,18 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
+from ._ffi._callbacks import PassKind
 from ._ffi._native import PROGRAM
-from ._session import Session
 from .torch import averaged_model
 from .torch._device import _streams
 from .torch._device._kernels import kernels_for
+from .torch._device._terms import Format, Term
+from .torch._device._update import Update
 from .torch._intercept._training import Training
 from .torch._job._network import Network
+from .torch._replica._flat import FlatView
 from .torch._replica._ranks import Ranks
-from .torch._replica._replica import Replica
-from .torch._sync._model import SiteModel
+from .torch._sync._sharded import ShardedState
 
 
 def sparse(codec: str, rescale: str = "none") -> str:
@@ -49,10 +51,10 @@ def sparse(codec: str, rescale: str = "none") -> str:
     """
 
 
-CODECS = {
-    "sparse, 1% density": "sparse(density=0.01)",
-    "sparse, 2 bits": "sparse(density=1)",
-    "sparse, 4 bits": "sparse(density=1, bits=4)",
+FORMATS = {
+    "sparse, 1% density": Format(100),
+    "sparse, 2 bits": Format(1),
+    "sparse, 4 bits": Format(1, 7),
 }
 # Each has a method, and whether only `averaged_model` gives its mean.
 AVERAGES = {
@@ -196,42 +198,48 @@ def process_group(device: torch.device) -> Iterator[None]:
         dist.destroy_process_group()
 
 
-@contextlib.contextmanager
-def training(
-    codec: str, gradient: torch.Tensor, on_device: bool
-) -> Iterator[tuple[torch.Tensor, Callable[[], None]]]:
-    """Yield weights with a constant gradient, and a function that takes a step with a round.
+class Rounds:
+    """The passes of `auto` over one vector, on a site whose messages are also the mean."""
 
-    The process is the only site. Afterwards, the weights are the shared model.
-    """
-    module = torch.nn.ParameterList([torch.zeros_like(gradient)])
-    module[0].grad = gradient
-    optimizer = torch.optim.SGD(module.parameters(), lr=1)
-    replica = Replica([module], optimizer, {id(module[0])})
-    model = SiteModel(replica, Ranks([[0]], TIMEOUT_S), looks_ahead=True, on_device=on_device)
+    def __init__(self, weights: torch.Tensor, layout: Format, on_device: bool) -> None:
+        ranks = Ranks([[0]], TIMEOUT_S)
+        self._model = FlatView([weights], ranks)
+        self._state = ShardedState(self._model, ranks, on_device, lambda _: torch.empty(0))
+        self._layout = layout
+        self._in_flight: list[Term] = []
 
-    def step() -> None:
-        optimizer.step()
-        model.serve(lambda: session.begin_step(replica.lr))
-        model.serve(session.end_step)
+    def run(self) -> torch.Tensor:
+        """Apply the previous message, and return that of the weights' change."""
+        span = self._model.span
+        message = torch.empty(self._layout.bytes(len(span)), dtype=torch.uint8, device="cpu")
+        own = [Term(span, 1, self._layout, message)]
+        update = Update(
+            own,
+            self._in_flight,
+            factor=1,
+            decay=1,
+            lead=0,
+            share=0,
+            keep=0,
+            matrices=[],
+            sampled=range(0),
+        )
+        self._state.run(PassKind.SEND, update, self._model)
+        self._in_flight = own
+        return message
 
-    with contextlib.closing(Session(sparse(codec), backend="tcp(rank=0, nodes=1)")) as session:
-        model.attach(session)
-        model.serve(session.start)
-        yield module[0], step
-        model.serve(session.end)
 
-
-def matches_host(codec: str, size: int, device: torch.device) -> bool:
-    """Return whether a round on the device gives the same shared model as on the host, bitwise."""
-    gradient = torch.randn(size).bfloat16().float().to(device)  # with ties
-    gradient[size - size // 3 :] = 0  # as for unused embeddings
-    models = []
+def matches_host(layout: Format, size: int, device: torch.device) -> bool:
+    """Return whether two rounds on the device give the host's messages and weights, bitwise."""
+    change = torch.randn(size).bfloat16().float().to(device)  # with ties
+    change[size - size // 3 :] = 0  # as for unused embeddings
+    results = []
     for on_device in (False, True):
-        with training(codec, gradient, on_device) as (weights, step):
-            step()
-        models.append(weights)
-    return bool(models[0].any()) and torch.equal(*models)
+        weights = torch.zeros_like(change)
+        rounds = Rounds(weights, layout, on_device)
+        weights += change
+        results.append([rounds.run(), rounds.run(), weights])
+    return bool(weights.any()) and all(map(torch.equal, *results))
 
 
 def check_kernels(parameters: int, device: torch.device) -> bool:
@@ -242,10 +250,10 @@ def check_kernels(parameters: int, device: torch.device) -> bool:
     if device.type == "cuda":
         problem = "training falls back to slower tensor operations"
         passed.append(report("Triton kernels", kernels.name == "Triton", problem))
-    for name, codec in CODECS.items():
+    for name, layout in FORMATS.items():
         is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
         size = min(parameters, kernels.piece + 200_003) if is_large else 200_003
-        is_ok = matches_host(codec, size, device)
+        is_ok = matches_host(layout, size, device)
         passed.append(report(name, is_ok, "the results differ from those on the host"))
     return all(passed)
 
@@ -269,8 +277,9 @@ def time_round(arguments: argparse.Namespace, device: torch.device) -> float:
     copy_s = seconds(lambda: target.copy_(source), device)
     copies = arguments.step_ms / 1e3 / copy_s
     print(f"A step of {arguments.step_ms:g} ms takes as long as K = {copies:.0f} model copies")
-    with training("sparse(density=0.01)", source, device.type != "cpu") as (_, step):
-        round_s = seconds(step, device) - seconds(lambda: target.sub_(source), device)
+    rounds = Rounds(target, Format(100), on_device=device.type != "cpu")
+    step_s = seconds(lambda: (target.sub_(source), rounds.run()), device)
+    round_s = step_s - seconds(lambda: target.sub_(source), device)
     print(
         f"A sparse round of {len(source):,} parameters takes {1e3 * round_s:.0f} ms, or "
         f"{round_s / copy_s:.1f} model copies"

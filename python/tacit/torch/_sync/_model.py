@@ -41,13 +41,9 @@ class SiteModel:
         replica: The parameters and their optimizer.
         ranks: Those of the site.
         looks_ahead: Whether the method has a shared model, which a `ShardedState` then keeps.
-        on_device: Whether that uses the device's kernels, or the host's. By default, it uses them
-            on any device but the CPU.
     """
 
-    def __init__(
-        self, replica: Replica, ranks: Ranks, looks_ahead: bool, on_device: bool | None = None
-    ) -> None:
+    def __init__(self, replica: Replica, ranks: Ranks, looks_ahead: bool) -> None:
         _check_layout(replica.module, ranks)
         self.device = _shards.local(next(iter(replica.weights().values()))).device
         for tensor in replica.weights().values():  # only some may be offloaded
@@ -72,7 +68,7 @@ class SiteModel:
             self._state = ShardedState(
                 self._weights,
                 ranks,
-                self.device.type != "cpu" if on_device is None else on_device,
+                self.device.type != "cpu",
                 lambda indices: replica.row_moments(names[index] for index in indices),
             )
 
@@ -114,21 +110,25 @@ class SiteModel:
             )
 
     @contextlib.contextmanager
-    def shared(self) -> Iterator[None]:
-        """Replace the weights with the shared model for the duration of a block."""
-        assert self._state is not None
+    def preserved(self) -> Iterator[None]:
+        """Restore the weights at the end of a block."""
         with torch.no_grad():
             _shards.reshard(self._replica.module)
             tensors = [*self._replica.parameters.values(), *self._replica.masters.all_copies()]
             own = Snapshot(tensors, self._ranks)
-            self._state.load_shared(self._flatten(self._replica.weights()))
-            self._replica.masters.copy_to_parameters()
         try:
             yield
         finally:
             with torch.no_grad():
                 _shards.reshard(self._replica.module)
                 own.restore()
+
+    @torch.no_grad()
+    def load_shared(self) -> None:
+        """Within `preserved`, replace the weights with the shared model."""
+        assert self._state is not None
+        self._state.load_shared(self._flatten(self._replica.weights()))
+        self._replica.masters.copy_to_parameters()
 
     # The following methods are for the first rank, within `serve`.
 

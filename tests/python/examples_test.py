@@ -33,9 +33,9 @@ def launch_machines(directory, flags, *script):
         return first.finish()
 
 
-def launch_nodes(directory, method, *script):
+def launch_nodes(directory, flags, *script):
     """Run a script on one machine, with each of two ranks as a node. Return the output."""
-    flags = "--nproc-per-node=2", "--ranks-per-site=1", f"--method={method}"
+    flags = "--nproc-per-node=2", "--ranks-per-site=1", *flags
     with Machine(directory, job.PROGRAM, "launch", *flags, *script) as machine:
         output = machine.finish()
     assert "this is site 1 of 2" in output
@@ -98,7 +98,7 @@ def test_lora_changes_only_the_adapted_weights(tmp_path):
     model = save_language_model(tmp_path / "small")
     options = "--lora-rank=4", "--lr=0.01", "--steps=30", "--save-every=30"
     output = launch_nodes(
-        tmp_path, "auto", EXAMPLES / "finetune.py", TEXT, TEXT, "--model", model, *options
+        tmp_path, [], EXAMPLES / "finetune.py", TEXT, TEXT, "--model", model, *options
     )
     initial_loss = losses(r"step (\d+): loss ([\d.]+)", output)[1]
     assert float(re.search(r"validation loss (\S+)", output)[1]) < initial_loss - 0.1
@@ -125,7 +125,7 @@ def test_imagenet_saves_and_resumes(tmp_path):
     options = "--batch-size=4", "--image-size=32", "--loader-workers=0"
     for epochs in (1, 2):
         script = EXAMPLES / "imagenet.py", ".", *options, f"--epochs={epochs}"
-        output = launch_nodes(tmp_path, "gossip-pga", *script)
+        output = launch_nodes(tmp_path, ["--method=gossip-pga"], *script)
         assert list(losses(r"epoch (\d+): loss ([\d.]+), top-1", output)) == [epochs]
     model = AutoModelForImageClassification.from_pretrained(tmp_path / "resnet50/model")
     assert model.num_parameters() == 25_557_032 - 998 * 2049  # two classes instead of 1,000
@@ -150,13 +150,11 @@ def test_bert_learns_and_resumes(tmp_path):
     ).save_pretrained(tmp_path / "small")
     options = "--model=small", "--batch-size=16", "--length=32", "--lr=0.05", "--save-every=15"
     script = EXAMPLES / "bert.py", TEXT, *options
-    before, resumed = (
-        losses(
-            r"step (\d+): training loss (\S+)",
-            launch_nodes(tmp_path, "gossip-aga", *script, f"--steps={steps}"),
-        )
-        for steps in (45, 60)
-    )
+    outputs = [
+        launch_nodes(tmp_path, ["--method=gossip-aga", steps], *script, steps)
+        for steps in ("--steps=45", "--steps=60")
+    ]
+    before, resumed = (losses(r"step (\d+): training loss (\S+)", one) for one in outputs)
     assert (list(before), list(resumed)) == ([15, 30, 45], [60])
     assert max(before[45], resumed[60]) < min(before[15], math.log(len(tokens)) - 1)
     AutoModelForMaskedLM.from_pretrained(tmp_path / "bert/model")

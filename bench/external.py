@@ -2,7 +2,6 @@
 
 losses  the checkpoints of third-party DDP scripts on four sites
 steps   the step times of those scripts on two sites
-sites   real sites on the workload `corpora` of the efficiency benchmark
 """
 
 import argparse
@@ -25,13 +24,6 @@ TIMED_RUNS = {
     "two ranks, DDP on loopback": "DDP, loopback",
     "two ranks, DDP on the slow link": "DDP, slow link",
     "two sites": "tacit, slow link",
-}
-SCENARIOS = {
-    "r30": "4 sites, R = 30",
-    "r300": "4 sites, R = 300",
-    "n8": "8 sites, R = 30",
-    "latency": "4 sites, lossy link",
-    "unequal": "3 unequal sites",
 }
 
 
@@ -58,8 +50,10 @@ def losses():
             by_seed.append((full["loss"], half["loss"], run["loss"]))
         full, half, own = map(statistics.fmean, zip(*by_seed))
         cells = (f"{loss:#.4g}" for loss in (full, half, own))
-        rows.append([name, len(by_seed), *cells, f"{(half - own) / (half - full):.0%}"])
-    print_table(["Script", "Seeds", "DDP", "Half the steps", "Four sites", "Gap closed"], rows)
+        gap = f"{(half - own) / (half - full):.0%}"
+        rows.append([name, len(by_seed), *cells, gap, runs[-1]["revision"]])
+    header = ["Script", "Seeds", "DDP", "Half the steps", "Four sites", "Gap closed", "Commit"]
+    print_table(header, rows)
 
 
 def steps():
@@ -70,37 +64,13 @@ def steps():
             median_and_range((run["step_ms"] / 1e3 for run in runs), "#.3g")
             for runs in by_kind.values()
         )
-        rows.append([name, *seconds, f"{by_kind['two sites'][-1]['collectives']:.1f}"])
-    print_table(["Script", *TIMED_RUNS.values(), "Collectives"], rows)
-
-
-def sites():
-    revision = read("four-sites")[-1]["revision"]
-    rows = []
-    for scenario, name in SCENARIOS.items():
-        runs = read("four-sites", scenario=scenario, revision=revision)
-        # A loss below the synchronous one counts as equal to it.
-        efficiencies = (min(run["efficiency"], run["throughput_share"]) for run in runs)
-        megabytes = (
-            statistics.median(run["sites"][0][key] for run in runs)
-            for key in ("payload_mb", "control_mb", "header_mb")
-        )
-        rows.append(
-            [
-                name,
-                len(runs),
-                f"{statistics.median(run['loss'] for run in runs):.3f}",
-                median_and_range(efficiencies, ".2f"),
-                f"{statistics.median(run['max_waiting'] for run in runs):.0%}",
-                " / ".join(f"{size:.1f}" for size in megabytes),
-            ]
-        )
-    header = ["Job", "Runs", "Loss", "Efficiency", "Waiting", "MB of payload / control / headers"]
-    print_table(header, rows)
+        last = by_kind["two sites"][-1]
+        rows.append([name, *seconds, f"{last['collectives']:.1f}", last["revision"]])
+    print_table(["Script", *TIMED_RUNS.values(), "Collectives", "Commit"], rows)
 
 
 def main():
-    tables = {table.__name__: table for table in (losses, steps, sites)}
+    tables = {table.__name__: table for table in (losses, steps)}
     parser = argparse.ArgumentParser(
         "scripts/bench external", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )

@@ -70,6 +70,10 @@ def train(config):
     }
 
 
+def key_of(launcher, hosts, steps):
+    return f"gpt2 {launcher} hosts={hosts} steps={steps}"
+
+
 def measure(cache, launcher, hosts, steps, link=()):
     def run():
         require_data("wikitext-2")
@@ -77,7 +81,7 @@ def measure(cache, launcher, hosts, steps, link=()):
         config = json.dumps({"launcher": launcher, "steps": steps})
         return on_hosts(hosts, link, __file__, "--train", config) | {"link": link}
 
-    return cache.measure(f"gpt2 {launcher} hosts={hosts} steps={steps}", run)
+    return cache.measure(key_of(launcher, hosts, steps), run)
 
 
 def main():
@@ -96,8 +100,9 @@ def main():
     row.append(f"{(half - sites['loss']) / (half - full):.0%}")
     row.append(f"{sites['time_s'] / STEPS / step_s:.2f}")
     row.append(f"{sites['bytes'] / 1e6:,.0f}")
+    row.append(cache.source_of(key_of("tacit", SITES, STEPS)))
     header = ["DDP", "DDP, half the steps", "Four sites", "Gap closed", "Relative step time"]
-    print_table([*header, "MB sent by the first site"], [row])
+    print_table([*header, "MB sent by the first site", "Commit"], [row])
 
 
 if __name__ == "__main__":

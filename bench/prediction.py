@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures how accurately `tacit simulate` predicts step times on slow links.
+"""Measures how accurately `tacit plan` predicts step times on slow links.
 
 For each host count and link rate, measures the network (`tacit bench net`) and the compute time of
 a step without communication, predicts all recipes from those two, and then runs them. Runs inside
@@ -12,8 +12,9 @@ import os
 import pathlib
 import statistics
 import subprocess
-import sys
 import tempfile
+
+from harness import ROOT
 
 TACIT = os.environ.get("TACIT_PROGRAM", "tacit")
 TASK, STEPS = "mlp(hidden=400, layers=2)", 48
@@ -73,29 +74,16 @@ def on_hosts(backend, hosts, args):
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         ).stdout
-    ranks = []
-    for rank in range(hosts):
-        network = {
-            "RANK": rank,
-            "WORLD_SIZE": hosts,
-            "LOCAL_RANK": 0,
-            "LOCAL_WORLD_SIZE": 1,
-            "MASTER_PORT": 29555,
-            "MASTER_ADDR": os.environ["TACIT_HOSTS"].split()[0],
-        }
-        variables = [f"{name}={value}" for name, value in network.items()]
-        ranks.append(
-            subprocess.Popen(
-                ["on-host", str(rank + 1), "env", *variables, TACIT, *args, "--backend", "tcp"],
-                text=True,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-            )
-        )
-    outputs = [rank.communicate(timeout=300)[0] for rank in ranks]
-    if any(rank.returncode for rank in ranks):
-        sys.exit(f"a rank of {' '.join(args)} failed")
-    return outputs[0]
+    command = [ROOT / "bench/common/launch-on-hosts", "--no-python", TACIT, *args, "--backend=tcp"]
+    addresses = " ".join(os.environ["TACIT_HOSTS"].split()[:hosts])
+    return subprocess.run(
+        command,
+        env=os.environ | {"TACIT_HOSTS": addresses},
+        check=True,
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    ).stdout
 
 
 def step_seconds(backend, hosts, recipe):
@@ -142,8 +130,9 @@ def compare(setup, directory):
         subprocess.run(
             [
                 TACIT,
-                "simulate",
+                "plan",
                 *RECIPES,
+                "--pilot=0",
                 "--network",
                 directory / "net.json",
                 "--task",
@@ -159,7 +148,7 @@ def compare(setup, directory):
             stdout=subprocess.PIPE,
         ).stdout
     )["methods"]
-    predictions = {entry["method"]: entry["time_s"] / entry["steps"] for entry in predicted}
+    predictions = {entry["method"]: entry["step_s"] for entry in predicted}
     return {
         recipe: (predictions[recipe], step_seconds(backend, hosts, recipe)[0]) for recipe in RECIPES
     }

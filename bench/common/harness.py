@@ -5,6 +5,7 @@ directory on the module path.
 import ctypes
 import json
 import os
+import secrets
 import subprocess
 import sys
 from pathlib import Path
@@ -59,9 +60,11 @@ def download(model):
     return snapshot_download(model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
 
 
-def output_of(*command):
+def output_of(*command, **variables):
     """Returns the JSON that a command prints. Exits if the command fails."""
-    done = subprocess.run(list(map(str, command)), stdout=subprocess.PIPE)
+    done = subprocess.run(
+        list(map(str, command)), stdout=subprocess.PIPE, env=os.environ | variables
+    )
     if done.returncode != 0:
         sys.exit(
             f"A run failed with status {done.returncode}. The results of finished runs are saved."
@@ -83,6 +86,18 @@ def on_hosts(count, link, *arguments):
     """Runs Python inside of scripts/hosts, and returns the JSON that it prints."""
     return output_of(
         ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments
+    )
+
+
+def launch(count, link, *arguments):
+    """Runs `tacit launch` on each of `count` hosts, and returns the JSON that the script prints."""
+    return output_of(
+        *(ROOT / "scripts/hosts", "-n", count, *link, "--"),
+        *(ROOT / "bench/common/launch-on-hosts", *arguments),
+        OMP_NUM_THREADS="1",
+        PYTHONDONTWRITEBYTECODE="1",
+        TACIT_PYTHON=sys.executable,
+        TACIT_SECRET=secrets.token_hex(32),
     )
 
 

@@ -29,6 +29,11 @@ class Run(NamedTuple):
     date: str
     result: dict
 
+    @property
+    def source(self):
+        """The commit, with the footnote that docs/results/benchmarks.md explains."""
+        return self.revision + "†" * self.result.get("without_launcher", False)
+
 
 class Cache:
     """Every run of a benchmark, in a JSON Lines file that only grows.
@@ -78,6 +83,10 @@ class Cache:
 
     def all_results(self, command):
         return [run.result for run in self.history if run.command == command]
+
+    def source_of(self, command):
+        """Returns the `source` of a command's latest run."""
+        return next(run.source for run in reversed(self.history) if run.command == command)
 
     def _append(self, entry):
         with self.file.open("a") as file:
@@ -146,8 +155,8 @@ def execute(command):
         )
     if "--dry-run" in command:
         return {"parameters": output["parameters"]}
-    if "tacit simulate" in command:
-        return {"time_s": round(output["methods"][0]["time_s"], 3)}
+    if "tacit plan" in command:
+        return {"time_s": round(output["steps"] * output["methods"][0]["step_s"], 3)}
     if output.get("loss") is None:
         return {"error": "diverged"}
     return {

@@ -111,10 +111,8 @@ class Study:
             else "gbit_per_s=1e6,latency_us=0"
         )
         if flags == AUTO and self.workload.step_copies:
-            link += (
-                ",sites=[1],"
-                f"copy_gb_per_s={4 * parameters * self.workload.step_copies / STEP_S / 1e9:.6g}"
-            )
+            copied_bytes = 4 * parameters * self.workload.step_copies
+            link += f",copy_gb_per_s={copied_bytes / STEP_S / 1e9:.6g}"
         return f"sim(nodes={nodes},step_ms={1e3 * STEP_S:g},{link})"
 
     def train(self, method, flags, lr, *, nodes=None, ratio=0, length=1, seed=0, ready=True):
@@ -187,7 +185,7 @@ class Study:
             # The loss of gradient averaging does not depend on the link, so one run serves all
             # ratios.
             run = self.train(method, flags, lr, seed=seed, ready=ready and tuned)
-            timing = self.simulate(method, flags, ratio)
+            timing = self.predict(method, flags, ratio)
             return run and timing and {**run, **timing}
         run = self.train(
             method, flags, lr, ratio=ratio, length=length, seed=seed, ready=ready and tuned
@@ -201,11 +199,11 @@ class Study:
             }
         return run
 
-    def simulate(self, method, flags, ratio):
+    def predict(self, method, flags, ratio):
         workload, codec = self.workload, flags.partition("--gradients ")[2].strip("'") or "dense"
         command = (
-            f"echo 'gradients = \"{codec}\"' > recipe.toml && tacit simulate recipe.toml --task "
-            f"'{workload.task}' --backend '{self.backend(workload.nodes, ratio)}' --steps "
+            f"echo 'gradients = \"{codec}\"' > recipe.toml && tacit plan recipe.toml --pilot 0 "
+            f"--task '{workload.task}' --backend '{self.backend(workload.nodes, ratio)}' --steps "
             f"{workload.steps}"
         )
         return self.cache.get(command, Request(0, self.name, method, 1, True))

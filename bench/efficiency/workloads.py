@@ -20,8 +20,7 @@ class Workload:
     reference_lengths: tuple[float, ...] = (0.125, 0.25, 0.5, 0.7, 1)  # multiples of `steps`
     baselines: str = ""  # "all", or the workload whose best two baselines to run
     same_batch_as: str = ""  # the workload whose synchronous runs also apply to this one
-    # K: if positive, `auto` runs as sites, on which a step takes as long as this many copies of the
-    # model.
+    # K: if positive, a step of `auto` takes as long as this many copies of the model.
     step_copies: int = 0
     one_worker_task: str = ""  # if one worker must read the same data in another order
 

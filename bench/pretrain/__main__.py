@@ -1,19 +1,17 @@
 """Pretrains a transformer with 11M parameters on four corpora, by the wall clock.
 
 Two sites with one core each use `auto` at R = 100. They are compared with one machine and with
-torchft's Streaming DiLoCo. Times include joining the job and ending it.
+torchft's Streaming DiLoCo. Times include the setup of the model's synchronization.
 """
 
 import argparse
 import json
-import os
 import re
-import secrets
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import corpora
-from harness import link_for, on_hosts, parse_with_cache, print_table, require_data
+from harness import launch, link_for, on_hosts, parse_with_cache, print_table, require_data
 from runs import median_and_range
 from study import relative_time, summarize
 
@@ -49,7 +47,8 @@ class Study:
     def measure(self, setting):
         def run():
             hosts, link = (1, []) if setting["method"] == "one-worker" else (2, self._link())
-            return on_hosts(hosts, link, Path(__file__).with_name("train.py"), json.dumps(setting))
+            start = launch if setting["method"] == "auto" else on_hosts
+            return start(hosts, link, Path(__file__).with_name("train.py"), json.dumps(setting))
 
         return self.cache.measure(key_of(**setting), run)
 
@@ -65,7 +64,7 @@ class Study:
             if run.command == key_of(**self.one_machine):
                 step_s = step_time(run.result)
             if run.command == key_of(**setting):
-                pairs.append((run.result, step_s))
+                pairs.append((run.result | {"source": run.source}, step_s))
         return pairs[-REPORTED_RUNS:]
 
     def synchronous(self, steps):
@@ -116,6 +115,7 @@ def table_row(study, name, steps, pairs):
         median_and_range((run["loss"] for run in runs), ".3f"),
         "<br>".join(f"{run['time_s']:.0f}" for run in runs),
         "<br>".join(summarize([efficiency]) for efficiency in efficiencies),
+        "<br>".join(dict.fromkeys(run.get("source", "") for run in runs)),
     ]
 
 
@@ -131,7 +131,6 @@ def main():
     arguments, cache = parse_with_cache(parser, "pretrain")
     if not arguments.report:
         require_data("tinyshakespeare", "wikitext-2", "warandpeace")
-        os.environ["TACIT_SECRET"] = secrets.token_hex(32)
         corpora.prepare()
 
     study = Study(cache)
@@ -149,7 +148,7 @@ def main():
     rows = [table_row(study, "Infinitely fast link", STEPS, ideal)]
     for name, setting in settings.items():
         rows.append(table_row(study, name, setting["steps"], study.last_runs(setting)))
-    print_table(["Method", "Steps", "Validation loss", "Seconds", "Efficiency"], rows)
+    print_table(["Method", "Steps", "Validation loss", "Seconds", "Efficiency", "Commit"], rows)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""One run of the pretraining, inside scripts/hosts.
+"""One run of the pretraining, inside scripts/hosts. Prints the result as JSON.
 
-Trains with one rank per host and prints the result as JSON.
+With `auto`, it is a script for `tacit launch`. For the baselines, it forks one rank per host.
 """
 
 import json
@@ -13,10 +13,10 @@ import types
 
 import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
+import torch.distributed as dist
 from torch import nn
 from torchft import ProcessGroupGloo
 
-import tacit.torch
 import torchft_peer
 from harness import enter_host, sent_bytes
 from transformer import CONTEXT, Gpt
@@ -28,29 +28,14 @@ EVAL_SEQUENCES = 3000
 def start_torchft(config, model, optimizer, rank, barrier):
     if rank == 0:
         torchft_peer.start_lighthouse()
-    barrier.wait()
+    barrier()
     manager = torchft_peer.make_manager(rank, ProcessGroupGloo())
     torchft_peer.attach_diloco(manager, model, optimizer, config)
 
 
-def make_site(model, optimizer, rank):
-    return tacit.torch.Site(
-        model,
-        optimizer,
-        batch_size=model.BATCH,
-        name=f"site{rank}",
-        join=HOSTS[0] if rank else "",
-        min_sites=len(HOSTS),
-        batch="grow",
-    )
-
-
 def clock_and_bytes(barrier):
-    """Waits for all ranks without using the network.
-
-    Returns the time and the bytes that this host's interface has sent.
-    """
-    barrier.wait()
+    """Waits for all ranks. Returns the time and the bytes that this host's interface has sent."""
+    barrier()
     return time.monotonic(), sent_bytes()
 
 
@@ -62,14 +47,16 @@ def evaluate(model):
 
 
 def train(config, model, rank, barrier):
-    enter_host(rank)
-    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     if len(HOSTS) == 2:
-        os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
+        core = sorted(os.sched_getaffinity(0))[rank]
+        for thread in os.listdir("/proc/self/task"):
+            os.sched_setaffinity(int(thread), [core])
     start_s, start_bytes = clock_and_bytes(barrier)
     parameters = list(model.parameters())
     optimizer = torch.optim.AdamW(parameters, betas=(0.9, 0.99), fused=True)
-    site = make_site(model, optimizer, rank) if config.method == "auto" else None
+    parallel = model
+    if config.method == "auto":
+        parallel = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     if config.method == "torchft":
         start_torchft(config, model, optimizer, rank, barrier)
     warmup = min(100, config.steps // 5)
@@ -83,11 +70,9 @@ def train(config, model, rank, barrier):
         indices = torch.randint(
             len(sequences), (config.batches * model.BATCH,), generator=generator
         )
-        model(sequences[indices]).backward()
+        parallel(sequences[indices]).backward()
         nn.utils.clip_grad_norm_(parameters, 1, foreach=True)
         optimizer.step()
-    if site:
-        site.end()
     end_s, end_bytes = clock_and_bytes(barrier)
 
     if rank == 0:
@@ -98,6 +83,12 @@ def train(config, model, rank, barrier):
             "bytes": end_bytes - start_bytes,
         }
         print(json.dumps(result), flush=True)
+
+
+def train_baseline(rank, config, model, barrier):
+    enter_host(rank)
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+    train(config, model, rank, barrier.wait)
     os._exit(0)  # torchft's threads would abort during a normal exit
 
 
@@ -109,11 +100,14 @@ def main():
     model = Gpt(384, 6, 6)
     # Initializes PyTorch, which would lengthen the first step.
     model(model.tokens[None, : CONTEXT + 1]).backward()
+    if config.method == "auto":
+        dist.init_process_group("gloo")
+        train(config, model, dist.get_rank(), dist.barrier)
+        dist.destroy_process_group()
+        return
+    arguments = config, model, multiprocessing.Barrier(len(HOSTS))
     torch.multiprocessing.start_processes(
-        lambda rank, barrier: train(config, model, rank, barrier),
-        (multiprocessing.Barrier(len(HOSTS)),),
-        len(HOSTS),
-        start_method="fork",
+        train_baseline, arguments, len(HOSTS), start_method="fork"
     )
 
 

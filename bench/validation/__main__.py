@@ -1,7 +1,7 @@
 """Compares `auto` with DDP on workloads that it has not been tuned on, apart from `long`.
 
-Real sites divide a fixed batch over links with R = 30. The result is the share that they close of
-the gap between DDP with half of the steps and DDP with all of them.
+Sites divide a fixed batch over links with R = 30. The result is the share that they close of the
+gap between DDP with half of the steps and DDP with all of them.
 """
 
 import argparse
@@ -12,8 +12,8 @@ from pathlib import Path
 
 from harness import (
     download,
+    launch,
     link_for,
-    on_hosts,
     output_of,
     parse_with_cache,
     print_table,
@@ -22,6 +22,10 @@ from harness import (
 from suite import PRETRAINED, RATIO, SEEDS, SITES, WORKLOADS
 
 SCRIPT = Path(__file__).with_name("train.py")
+
+
+def key_of(arguments):
+    return " ".join(map(str, arguments))
 
 
 class Study:
@@ -40,11 +44,11 @@ class Study:
         return self._cached(arguments, lambda: output_of(sys.executable, "-B", SCRIPT, *arguments))
 
     def auto(self, sites):
-        arguments = "auto", self.name, sites, self.workload.steps, self.lr, SEEDS[0]
+        arguments = self._auto_arguments(sites)
 
         def train():
             link = link_for(RATIO, self.ddp()["parameters"], self.workload.step_s)
-            return on_hosts(sites, link, SCRIPT, *arguments)
+            return launch(sites, link, SCRIPT, *arguments)
 
         return self._cached(arguments, train)
 
@@ -52,8 +56,14 @@ class Study:
         half = self.ddp(sites, length=0.5)["loss"]
         return (half - self.auto(sites)["loss"]) / (half - self.ddp(sites)["loss"])
 
+    def source(self, sites):
+        return self.cache.source_of(key_of(self._auto_arguments(sites)))
+
+    def _auto_arguments(self, sites):
+        return "auto", self.name, sites, self.workload.steps, self.lr, SEEDS[0]
+
     def _cached(self, arguments, train):
-        return self.cache.measure(" ".join(map(str, arguments)), train)
+        return self.cache.measure(key_of(arguments), train)
 
 
 def print_calibration(studies):
@@ -78,16 +88,17 @@ def print_calibration(studies):
 
 
 def print_comparison(studies, site_counts):
-    shares = {
-        study.workload.description: list(map(study.gap_closed, site_counts)) for study in studies
-    }
-    shares["Mean, counting at most 100%"] = [
-        statistics.fmean(min(share, 1) for share in column) for column in zip(*shares.values())
-    ]
-    print_table(
-        ["Gap closed", *(f"{sites} sites" for sites in site_counts)],
-        [[name, *(f"{share:.0%}" for share in row)] for name, row in shares.items()],
-    )
+    def percents(shares):
+        return (f"{share:.0%}" for share in shares)
+
+    shares = [list(map(study.gap_closed, site_counts)) for study in studies]
+    rows = []
+    for study, own in zip(studies, shares):
+        sources = dict.fromkeys(map(study.source, site_counts))
+        rows.append([study.workload.description, *percents(own), ", ".join(sources)])
+    means = (statistics.fmean(min(share, 1) for share in column) for column in zip(*shares))
+    rows.append(["Mean, counting at most 100%", *percents(means), ""])
+    print_table(["Gap closed", *(f"{sites} sites" for sites in site_counts), "Commit"], rows)
 
 
 def print_norms(study, site_counts):

@@ -1,18 +1,19 @@
 """Usage: train.py ddp|auto WORKLOAD RANKS STEPS LR SEED.
 
-Trains one workload and prints the result as JSON. `auto` must run inside scripts/hosts.
+Trains one workload and prints the result as JSON. With `ddp`, one process computes the gradients
+of all ranks. `auto` is a script for `tacit launch`.
 """
 
 import json
 import math
-import os
-import secrets
 import sys
 import time
 
 import torch
+import torch.distributed as dist
 
-from harness import enter_host, sent_bytes
+import tacit.torch
+from harness import sent_bytes
 from suite import WORKLOADS
 from tasks import TASKS
 
@@ -68,48 +69,31 @@ def train_like_ddp(training, ranks):
     training.report(cpu_s=round(time.process_time()))
 
 
-def train_site(index, training, hosts):
-    import tacit.torch
-
-    enter_host(index)
-    workload = training.workload
-    site = tacit.torch.Site(
-        training.task,
-        training.optimizer,
-        scheduler=training.scheduler,
-        batch_size=workload.batch,
-        steps=training.steps,
-        join=hosts[0] if index else "",
-        min_sites=len(hosts),
-    )
-    next_batch = site.shard(training.next_batch)
+def train_rank(training, ranks):
+    """All ranks draw the same batches, and each takes its part."""
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    model = torch.nn.parallel.DistributedDataParallel(training.task)
     start_s = time.monotonic()
-    while not site.finished:
-        deadline_s = time.monotonic() + workload.step_s
-        training.task(*next_batch()).backward()
+    for _ in range(training.steps):
+        deadline_s = time.monotonic() + training.workload.step_s
+        model(*(tensor.chunk(ranks)[rank] for tensor in training.next_batch())).backward()
         time.sleep(max(0, deadline_s - time.monotonic()))
         training.step()
-    stats = site.stats()
-    site.end()
-    if index == 0:
-        training.report(
-            time_s=round(time.monotonic() - start_s, 1),
-            bytes_per_step=sent_bytes() // training.steps,
-            period=stats["period"],
-            bits_per_parameter=stats["bits_per_parameter"],
-        )
+    with tacit.torch.averaged_model():
+        if rank == 0:
+            training.report(
+                time_s=round(time.monotonic() - start_s, 1),
+                bytes_per_step=sent_bytes() // training.steps,
+            )
+    dist.destroy_process_group()
 
 
 def main(method, name, ranks, steps, lr, seed):
     torch.set_num_threads(1)
     torch.manual_seed(int(seed))
     training = Training(name, int(steps), float(lr))
-    if method == "ddp":
-        train_like_ddp(training, int(ranks))
-        return
-    os.environ["TACIT_SECRET"] = secrets.token_hex(32)
-    arguments = training, os.environ["TACIT_HOSTS"].split()
-    torch.multiprocessing.start_processes(train_site, arguments, int(ranks), start_method="fork")
+    {"ddp": train_like_ddp, "auto": train_rank}[method](training, int(ranks))
 
 
 if __name__ == "__main__":

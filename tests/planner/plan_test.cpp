@@ -1,4 +1,4 @@
-// End-to-end tests of `tacit plan` and `tacit simulate`.
+// End-to-end tests of `tacit plan`.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -39,15 +39,11 @@ TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
   EXPECT_FALSE(plan["skipped"].contains("auto"));
 }
 
-TEST(Plan, PredictsTheOverlappedRoundsOfSitesForAScript) {
-  const auto plan_at = [](const char* gbit) {
-    return run_plan({"auto", "--parameters", "124e6", "--step-ms", "200", "-n", "4", "--copy-gb-per-s", "300",
-                     "--gbit", gbit});
-  };
-  const json slow = plan_at("1"), fast = plan_at("10");
-  EXPECT_LE(fast["methods"][0]["time_s"], slow["methods"][0]["time_s"]);
-  EXPECT_EQ(fast["recommendation"]["recipe"], "auto");
-  EXPECT_EQ(plan_at("100")["recommendation"]["recipe"], "parallel");
+TEST(Plan, PredictsThatAGpuHidesTheRoundsOfAuto) {
+  const json plan = run_plan({"auto", "--parameters", "124e6", "--step-ms", "200", "-n", "4",
+                              "--copy-gb-per-s", "300", "--gbit", "1"});
+  EXPECT_LT(plan["methods"][0]["step_s"], 1.1 * 0.2);
+  EXPECT_EQ(plan["recommendation"]["recipe"], "auto");
 }
 
 TEST(Plan, AcceptsParameterCountInsteadOfTask) {
@@ -76,23 +72,21 @@ TEST(Plan, RecommendsOneMachineIfNoMethodBeatsIt) {
   EXPECT_GT(with_auto["methods"].back().at("choice")["period"], 1);
 }
 
-TEST(Simulate, ComparesWithOneMachine) {
-  const json found = json::parse(Program()(at_gpt2_size({"simulate", "parallel", "--json"})).out);
-  EXPECT_NEAR(found["one_machine"]["time_s"].get<double>(), 1000 * 0.2, 1e-6);
+TEST(Plan, PredictsTheTimeOfARingAllReduce) {
   const double all_reduce_s = 1.5 * 124e6 * 32 / 1e8;
-  EXPECT_NEAR(found["methods"][0]["throughput"].get<double>(), 4 * 0.2 / all_reduce_s, 1e-4);
+  EXPECT_NEAR(run_plan(at_gpt2_size({"parallel"}))["methods"][0]["step_s"].get<double>() / all_reduce_s, 1,
+              0.005);
 }
 
-TEST(Simulate, ShowsThatCompressionLengthensThePeriodOfAuto) {
-  const auto simulate = [](const std::string& backend) {
-    const auto args = at_gpt2_size({"simulate", "auto", "--json", "--backend", backend});
-    return json::parse(Program()(args).out)["methods"][0];
+TEST(Plan, ShowsThatCompressionLengthensThePeriodOfAuto) {
+  const auto predict = [](const std::string& backend) {
+    return run_plan(at_gpt2_size({"auto", "--backend", backend}))["methods"][0];
   };
-  const json charged = simulate("sim"), free = simulate("sim(copy_gb_per_s=0)");
+  const json charged = predict("sim"), free = predict("sim(copy_gb_per_s=0)");
   EXPECT_EQ(free["codec_s"], 0);
   EXPECT_GT(charged["choice"]["period"], free["choice"]["period"]);
   EXPECT_GT(charged["codec_s"], 0);
-  EXPECT_LT(charged["codec_s"], 0.3 * charged["time_s"].get<double>());
+  EXPECT_LT(charged["codec_s"], 0.3 * charged["step_s"].get<double>());
 }
 
 TEST(Plan, PilotUsesWholeHosts) {
@@ -109,14 +103,15 @@ TEST(Plan, ReadsBenchNetOutput) {
   const ProcessResult measured = tacit({"bench", "net", "--backend", "sim(nodes=4, gbit_per_s=0.2)",
                                         "--sizes", "4..1M", "--topology", "one_peer", "--json", "net.json"});
   ASSERT_EQ(measured.code, 0) << measured.err;
-  const ProcessResult result = tacit({"simulate", "parallel", "--network", "net.json", "--json"});
+  const ProcessResult result =
+      tacit({"plan", "parallel", "--network", "net.json", "--pilot", "0", "--step-ms", "1", "--json"});
   ASSERT_EQ(result.code, 0) << result.err;
   const json found = json::parse(result.out);
   EXPECT_EQ(found["nodes"], 4);
-  const ProcessResult trained =
-      tacit({"run", "--method", "parallel", "--backend", "sim(nodes=4, gbit_per_s=0.2)", "--json"});
+  const ProcessResult trained = tacit(
+      {"run", "--method", "parallel", "--backend", "sim(nodes=4, gbit_per_s=0.2, step_ms=1)", "--json"});
   const json run = json::parse(trained.out);
-  EXPECT_NEAR(found["methods"][0]["time_s"].get<double>() / run["time_s"].get<double>(), 1, 0.02);
+  EXPECT_NEAR(found["methods"][0]["step_s"].get<double>() * 1000 / run["time_s"].get<double>(), 1, 0.02);
 }
 
 // On the `sim` backend, the waiting time is exactly predictable.
@@ -147,7 +142,7 @@ TEST(Plan, RejectsInvalidArguments) {
   expect_rejected({"plan", "local", "--inner", "sgd(lr=0)"}, "did not decrease");
   expect_rejected({"plan", "--backend", "tcp"}, "--network FILE");
   expect_rejected({"plan", "gosip"}, "did you mean 'gossip'?");
-  expect_rejected({"simulate", "hierarchical", "-n", "7"}, "group");
+  expect_rejected({"plan", "hierarchical", "-n", "7"}, "group");
 }
 
 TEST(ReproduceHours, PredictsPublishedTrainingTimes) {

@@ -1,4 +1,4 @@
-// Flags shared by `plan` and `simulate` that describe the task, the nodes and the network.
+// The flags of `tacit plan` that describe the task, the nodes and the network.
 #pragma once
 
 #include <map>

@@ -31,7 +31,6 @@ void add_export_command(CLI::App& program);
 void add_report_command(CLI::App& program);
 void add_watch_command(CLI::App& program);
 void add_plan_command(CLI::App& program);
-void add_simulate_command(CLI::App& program);
 
 // Throws Error for an unknown flag, suggesting the closest known one.
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,

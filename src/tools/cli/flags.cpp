@@ -236,7 +236,7 @@ void print_dry_run(const Run& run) {
   if (knows_traffic) {
     print_traffic(cost, *run.method.schedule);
   } else {
-    fmt::print("The traffic and the period depend on the link and the step time; see tacit simulate.\n\n");
+    fmt::print("The traffic and the period depend on the link and the step time; see tacit plan.\n\n");
   }
   fmt::print("{}", print(info.recipe));
 }

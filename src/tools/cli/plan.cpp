@@ -103,7 +103,8 @@ Json json_of(const Estimate& estimate, long steps) {
                    {"averaged_fraction", estimate.traffic.averaged_fraction},
                    {"step_s", estimate.step_s},
                    {"comm_s", estimate.comm_s},
-                   {"exposed_s", estimate.exposed_s}};
+                   {"exposed_s", estimate.exposed_s},
+                   {"codec_s", estimate.codec_s}};
   set_if_finite(document, "time_s", estimate.time_s(steps));
   set_if_finite(document, "predicted_steps", estimate.traffic.step_ratio * static_cast<double>(steps));
   if (estimate.steps) {

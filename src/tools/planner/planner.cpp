@@ -202,6 +202,7 @@ Estimate Planner::estimate_cost(const std::string& name, const Method& method, c
   estimate.step_s = timing.step_s();
   estimate.comm_s = timing.comm_s / static_cast<double>(timing.steps);
   estimate.exposed_s = timing.exposed_s();
+  estimate.codec_s = timing.codec_s / static_cast<double>(timing.steps);
   return estimate;
 }
 

@@ -42,8 +42,8 @@ struct Estimate {
   std::string name, flags;  // arguments for `tacit run --method`
   int nodes = 1;
   Footprint traffic;
-  // Per step: total time, communication time, and the part of it spent waiting.
-  double step_s = 0, comm_s = 0, exposed_s = 0;
+  // Per step: total time, communication time, the part of it spent waiting, and the time in codecs.
+  double step_s = 0, comm_s = 0, exposed_s = 0, codec_s = 0;
   std::optional<StepRatio> steps;  // set if a pilot run has estimated them, or they are known
   // Bandwidths at which the method beats tuned parallel SGD. Unset if it never reached the target loss.
   std::optional<BandwidthRange> faster_range;

@@ -34,7 +34,7 @@ void redirect(const std::filesystem::path& to, int descriptor) {
 
 std::vector<std::string> launch_command(std::vector<std::string> flags, const std::string& script) {
   flags.insert(flags.begin(), {test::tacit_program(), "launch"});
-  flags.insert(flags.end(), {"--", "sh", "-c", script});
+  flags.insert(flags.end(), {"--no-python", "sh", "-c", script});
   return flags;
 }
 
@@ -172,6 +172,11 @@ char state_of(pid_t pid) {
 bool alive(pid_t pid) {
   const char state = state_of(pid);
   return state != '\0' && state != 'Z' && state != 'X';
+}
+
+std::vector<std::string> ranks(int count, std::vector<std::string> flags) {
+  flags.insert(flags.begin(), {"--nproc-per-node", std::to_string(count)});
+  return flags;
 }
 
 LauncherSetup::LauncherSetup(Output output) {

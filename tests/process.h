@@ -127,6 +127,9 @@ char state_of(pid_t pid);
 // Polls the condition for up to `seconds`. Returns whether it became true.
 bool becomes_true(const std::function<bool()>& condition, double seconds = 30);
 
+// Returns the launcher's flags for this many ranks, followed by `flags`.
+std::vector<std::string> ranks(int count, std::vector<std::string> flags = {});
+
 // The directory of a launcher, and the pipe or terminal that connects it to the test.
 struct LauncherSetup {
   enum class Output : unsigned char { files, terminal, closed_pipe, unread_pipe };
@@ -136,8 +139,12 @@ struct LauncherSetup {
   int test_end = -1, launcher_end = -1;
 };
 
+// A shell command that waits for LauncherProcess::go().
+inline const std::string await_go = "until test -e go; do sleep 0.02; done";
+
 class LauncherProcess : private LauncherSetup, public Process {
  public:
+  using LauncherSetup::directory;
   using LauncherSetup::Output;
   using Environment = Variables;
 
@@ -153,6 +160,7 @@ class LauncherProcess : private LauncherSetup, public Process {
   [[nodiscard]] std::vector<pid_t> pids(std::size_t count) const;
   [[nodiscard]] bool has_written(const std::string& part) const;
 
+  void go() const { (void)directory.write("go", ""); }
   // Types a key such as Ctrl-C. Requires Output::terminal.
   void type(char key) const;
   // Reads the pipe of Output::unread_pipe to its end.

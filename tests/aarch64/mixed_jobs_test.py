@@ -53,22 +53,6 @@ class MixedJobs(unittest.TestCase):
         self.assertGreater(len(expected), 160)
         self.assertCountEqual([line for rank in ranks for line in self.lines_of(rank)], expected)
 
-    def test_sites_with_auto_keep_identical_shared_models(self):
-        for first, second in ((native, emulated), (emulated, native)):
-            port = free_port()
-            source = self.start(first("site_node"), f'site(name="a", port={port})')
-            self.assertEqual(source.stdout.readline(), "ready\n")
-            joiner = self.start(
-                second("site_node"), f'site(name="b", port={free_port()}, join="127.0.0.1:{port}")'
-            )
-            self.assertEqual(joiner.stdout.readline(), "ready\n")
-            # Checksums by samples.
-            a, b = (dict(map(str.split, self.lines_of(site))) for site in (source, joiner))
-            common = a.keys() & b.keys()
-            self.assertEqual([a[samples] for samples in common], [b[samples] for samples in common])
-            self.assertGreater(len({a[samples] for samples in common}), 10)
-            self.assertEqual(a.popitem(), b.popitem())
-
 
 if __name__ == "__main__":
     unittest.main()

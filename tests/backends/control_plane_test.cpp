@@ -14,115 +14,18 @@
 #include "backends/tcp/rendezvous.h"
 #include "base/error.h"
 #include "base/key.h"
+#include "fake_network.h"
 #include "seeds.h"
-#include "virtual_loop.h"
 
-namespace tacit::tcp::test::star_test {
+namespace tacit::tcp::test::control_plane_test {
 namespace {
 
 constexpr double heartbeat_timeout_s = 2;
 
 class Process;
 
-// A simulated network with partitions and random delays.
-struct FakeNetwork {
-  [[nodiscard]] bool reaches(int from, int to) const {
-    return !partitioned.contains(from) && !partitioned.contains(to);
-  }
-  double delay() { return 0.0001 + 0.01 * key.at(samples++).uniform(); }
-
-  VirtualClock& clock;
-  Key key;
-  std::uint64_t samples = 0;
-  std::set<int> partitioned = {};
-  bool drops_in_flight = false;        // drop the in-flight data of a closing endpoint
+struct Network : FakeNetwork {
   std::map<int, Process*> ports = {};  // listeners by port
-};
-
-// One end of a connection. Data and the close arrive in order and are delayed during a partition.
-class FakeStream final : public Stream {
- public:
-  FakeStream(FakeNetwork& network, VirtualLoop& loop, int host)
-      : network_(network), loop_(loop), host_(host) {}
-  ~FakeStream() override {
-    outgoing_->is_lost = network_.drops_in_flight;
-    send(std::nullopt);
-  }
-  static void connect(FakeStream& one, FakeStream& other) {
-    one.outgoing_->to = other.self_;
-    other.outgoing_->to = one.self_;
-  }
-
-  void read_some(std::span<std::byte> into, Callback done) override {
-    into_ = into;
-    done_ = std::move(done);
-    schedule_read();
-  }
-  void write_some(std::span<const std::span<const std::byte>> buffers, Callback done) override {
-    const auto first = buffers.front();
-    send(std::string(reinterpret_cast<const char*>(first.data()), first.size()));
-    loop_.post([self = std::weak_ptr(self_), done = std::move(done), size = first.size()] {
-      if (!self.expired()) done({}, size);
-    });
-  }
-  void stop() override { done_ = nullptr; }
-
- private:
-  using Self = std::shared_ptr<FakeStream*>;
-  struct Direction {
-    std::weak_ptr<FakeStream*> to;
-    std::deque<std::optional<std::string>> in_flight = {};
-    bool is_lost = false;
-  };
-
-  // Sends bytes, or closes the connection if given nullopt.
-  void send(std::optional<std::string> bytes) {
-    last_s_ = std::max(last_s_, network_.clock.now() + network_.delay());
-    outgoing_->in_flight.push_back(std::move(bytes));
-    deliver(network_, host_, outgoing_, last_s_);
-  }
-  // Schedules the delivery of one sent item.
-  static void deliver(FakeNetwork& network, int from, const std::shared_ptr<Direction>& direction,
-                      double when) {
-    network.clock.at(when, [&network, from, direction] {
-      const auto there = direction->to.lock();
-      if (!there || direction->is_lost) return;
-      constexpr double retry_s = 0.2;  // retransmission interval
-      FakeStream& end = **there;
-      if (!network.reaches(from, end.host_))
-        return deliver(network, from, direction, network.clock.now() + retry_s);
-      end.received_.push_back(std::move(direction->in_flight.front()));
-      direction->in_flight.pop_front();
-      end.schedule_read();
-    });
-  }
-  void schedule_read() {
-    if (!done_ || received_.empty()) return;
-    loop_.post([self = std::weak_ptr(self_)] {
-      if (!self.expired()) (*self.lock())->read();
-    });
-  }
-  void read() {
-    if (!done_ || received_.empty()) return;
-    const Callback done = std::exchange(done_, nullptr);
-    if (!received_.front()) return done(std::make_error_code(std::errc::connection_reset), 0);
-    std::string& bytes = *received_.front();
-    const std::size_t count = std::min(bytes.size(), into_.size());
-    std::copy_n(reinterpret_cast<const std::byte*>(bytes.data()), count, into_.begin());
-    bytes.erase(0, count);
-    if (bytes.empty()) received_.erase(received_.begin());
-    done({}, count);
-  }
-
-  FakeNetwork& network_;
-  VirtualLoop& loop_;
-  const int host_;
-  const Self self_ = std::make_shared<FakeStream*>(this);
-  const std::shared_ptr<Direction> outgoing_ = std::make_shared<Direction>();  // outgoing direction
-  double last_s_ = 0;
-  std::vector<std::optional<std::string>> received_;
-  std::span<std::byte> into_;
-  Callback done_;
 };
 
 // Mirrors the membership logic of the TCP backend for one process.
@@ -130,7 +33,7 @@ class Process {
  public:
   enum class Phase { rendezvous, starting, training, finishing, leaving, exited };
 
-  Process(FakeNetwork& network, int rank, int size, int port)
+  Process(Network& network, int rank, int size, int port)
       : network_(network),
         rank_(rank),
         port_(port),
@@ -344,7 +247,7 @@ class Process {
     phase_ = Phase::exited;
   }
 
-  FakeNetwork& network_;
+  Network& network_;
   const int rank_, port_;
   VirtualLoop loop_;
   Membership members_;
@@ -366,7 +269,7 @@ class Job {
  public:
   explicit Job(long seed)
       : key_(static_cast<std::uint64_t>(seed)),
-        network_{clock_, key_.at(1)},
+        network_{{clock_, key_.at(1)}},
         size_(3 + static_cast<int>(key_.at(0).below(4))),
         is_harsh_(key_.at(6).below(4) == 0) {
     for (int rank = 0; rank < size_; ++rank) spawn(rank).start(1);
@@ -538,7 +441,7 @@ class Job {
 
   VirtualClock clock_;
   const Key key_;
-  FakeNetwork network_;
+  Network network_;
   const int size_;
   const bool is_harsh_;
   std::string log_;
@@ -570,72 +473,9 @@ TEST(Membership, DoesNotMistakeARestartedRankForTheOldCoordinator) {
   EXPECT_EQ(Job(157473).run(), "");
 }
 
-// Site 1 of three, which leaves the job. Site 2 takes it for the next coordinator.
-class LeavingSite : public testing::Test {
+// Rank 2 as the new coordinator of ranks that send heartbeats only on request.
+class SilentRanks : public testing::Test {
  protected:
-  LeavingSite() {
-    members_.set_generation({2, {0, 1, 2}, ""});
-    members_.mark_started(round_base(2) + 1);
-  }
-  void follow_coordinator() {
-    auto client = std::make_unique<FakeStream>(network_, loop_, 1);
-    FakeStream::connect(*client, coordinator_);
-    control_plane_.follow({std::move(client), {}, "", "", false}, false);
-  }
-  void connect_client() {
-    control_plane_.set_elastic(true);
-    auto client = std::make_unique<FakeStream>(network_, loop_, 2);
-    auto server = std::make_unique<FakeStream>(network_, loop_, 1);
-    FakeStream::connect(*client, *server);
-    const auto record = [this](MessageType type, std::string_view) { answers_.push_back(type); };
-    client_.emplace(std::move(client), ControlChannel::Callbacks{record, [](const std::string&) {}});
-    Hello hello;
-    hello.rank = 2;
-    hello.size = 3;
-    hello.purpose = ConnectionKind::control;
-    control_plane_.accept({std::move(server), hello, ""});
-    clock_.run_until(0.5);
-  }
-
-  VirtualClock clock_;
-  FakeNetwork network_{clock_, Key(0)};
-  VirtualLoop loop_{clock_, [] {}};
-  Membership members_{1, 3, {}, true};
-  ControlPlane control_plane_{loop_, members_, {heartbeat_timeout_s, 300, 1}, {}};
-  FakeStream coordinator_{network_, loop_, 0};
-  std::optional<ControlChannel> client_;
-  std::vector<MessageType> answers_;
-};
-
-TEST_F(LeavingSite, ThatBecomesTheCoordinatorDoesNotFailTheOthers) {
-  members_.fail("it has left the job");
-  control_plane_.lead("site 0 has left");
-  connect_client();
-  EXPECT_EQ(answers_, std::vector{MessageType::bye});
-}
-
-TEST_F(LeavingSite, ThatWillNotTakeOverKeepsNoClientWaiting) {
-  members_.fail("it has left the job");
-  follow_coordinator();
-  connect_client();
-  EXPECT_EQ(answers_, std::vector{MessageType::bye});
-}
-
-TEST_F(LeavingSite, ReleasesAClientThatIsAlreadyWaiting) {
-  follow_coordinator();
-  connect_client();
-  EXPECT_TRUE(answers_.empty());
-
-  members_.fail("it has left the job");
-  control_plane_.send_goodbye();
-  clock_.run_until(1);
-  EXPECT_EQ(answers_, std::vector{MessageType::bye});
-}
-
-// Site 2 as the new coordinator of sites that send heartbeats only on request.
-class SilentSites : public testing::Test {
- protected:
-  explicit SilentSites(bool is_open = true) : members_{2, 5, {}, is_open} {}
   void take_over(const std::vector<int>& started, const std::vector<int>& announced) {
     members_.set_generation({2, started, ""});
     members_.mark_started(round_base(2) + 1);
@@ -643,14 +483,14 @@ class SilentSites : public testing::Test {
     coordinator_ = &control_plane_.lead("the coordinator has failed");
     control_plane_.set_elastic(true);
   }
-  ControlChannel& connect(int rank, ConnectionKind purpose = ConnectionKind::control) {
+  ControlChannel& connect(int rank) {
     auto client = std::make_unique<FakeStream>(network_, loop_, rank);
     auto server = std::make_unique<FakeStream>(network_, loop_, members_.rank());
     FakeStream::connect(*client, *server);
     Hello hello;
     hello.rank = static_cast<std::uint32_t>(rank);
     hello.size = static_cast<std::uint32_t>(members_.size());
-    hello.purpose = purpose;
+    hello.purpose = ConnectionKind::control;
     control_plane_.accept({std::move(server), hello, ""});
     const ControlChannel::Callbacks ignore{[](MessageType, std::string_view) {}, [](const std::string&) {}};
     return channels_.emplace_back(std::move(client), ignore);
@@ -674,93 +514,18 @@ class SilentSites : public testing::Test {
   VirtualClock clock_;
   FakeNetwork network_{clock_, Key(0)};
   VirtualLoop loop_{clock_, [] {}};
-  Membership members_;
-  DialResult probe_result_;
-  ControlPlane control_plane_{loop_, members_, {10, 300, 1}, [this](int, ConnectionKind, const auto& done) {
-                                loop_.post([this, done] { done(std::exchange(probe_result_, {})); });
-                              }};
+  Membership members_{2, 5};
+  ControlPlane control_plane_{loop_, members_, {10, 300, 1}, {}};
   Coordinator* coordinator_ = nullptr;
   std::deque<ControlChannel> channels_;
 };
 
-TEST_F(SilentSites, DoNotBecomeTheTieBreakerWhileAnotherSiteRestarts) {
-  take_over({2, 1, 3}, {2, 1, 3});
-  ControlChannel& silent = connect(1);
-  connect(3);
-  clock_.run_until(3);
-  connect(3, ConnectionKind::join);
-  clock_.run_until(4);
-  EXPECT_TRUE(members_.is_majority({2, 3}));
-
-  silent.send(MessageType::heartbeat, pack(Status{}));
-  clock_.run_until(5);
-  EXPECT_EQ(members_.generation().members, (std::vector{2, 1}));
-}
-
-TEST_F(SilentSites, AreAwaitedWithoutBusyWaiting) {
-  take_over({2, 0, 1, 3, 4}, {2, 0, 1});
-  ControlChannel& silent = connect(0);
-  clock_.run_until(3);
-  connect(1);
-  clock_.run_until(3.5);  // a busy loop would stop the virtual clock
-  EXPECT_TRUE(coordinator_->is_recovering());
-
-  silent.send(MessageType::heartbeat, pack(Status{}));
-  clock_.run_until(4);
-  EXPECT_FALSE(coordinator_->is_recovering());
-}
-
-TEST_F(SilentSites, AreNotAwaitedIfTheyLeaveAfterTheLastRound) {
+TEST_F(SilentRanks, AreNotAwaitedIfTheyLeaveDuringARound) {
   start_round_that_two_others_miss();
-  send_heartbeats_until(400);  // longer than the timeout, which does not apply to sites
-  EXPECT_EQ(members_.failure(), std::nullopt);
-
   channels_.back().send(MessageType::bye, "");
-  clock_.run_until(402);
+  clock_.run_until(2);
   EXPECT_NE(members_.failure().value_or("").find("left the job"), std::string::npos);
 }
-
-TEST_F(SilentSites, AreFollowedOnlyIfTheyAreStillInTheJob) {
-  take_over({1, 2, 3}, {1, 2, 3});
-  FakeStream older(network_, loop_, 1);
-  const auto answer_probe = [&](std::uint64_t started_ms) {
-    auto stream = std::make_unique<FakeStream>(network_, loop_, 2);
-    FakeStream::connect(*stream, older);
-    probe_result_.stream = std::move(stream);
-    probe_result_.hello.rank = 1;
-    probe_result_.hello.epoch = 2;
-    probe_result_.hello.started_ms = started_ms;
-    clock_.run_until(clock_.now() + 4);
-    EXPECT_EQ(probe_result_.stream, nullptr);
-  };
-  answer_probe(0);
-  EXPECT_EQ(control_plane_.coordinator_rank(), 2);
-  answer_probe(1000);
-  EXPECT_EQ(control_plane_.coordinator_rank(), 1);
-}
-
-TEST_F(SilentSites, AreDroppedSoonerIfTheirPortIsClosed) {
-  take_over({2, 0, 1, 3, 4}, {2, 0, 1, 3, 4});
-  for (const int rank : {0, 1, 3, 4}) connect(rank);
-  send_heartbeats_until(1);
-
-  channels_.pop_back();
-  send_heartbeats_until(3.9);
-  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1, 3, 4}));
-  send_heartbeats_until(4.1);
-  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1, 3}));
-
-  probe_result_.has_exited = true;
-  channels_.pop_back();
-  send_heartbeats_until(4.7);
-  EXPECT_EQ(members_.generation().members, (std::vector{2, 0, 1}));
-}
-
-// The same for a job with a fixed set of ranks.
-class SilentRanks : public SilentSites {
- protected:
-  SilentRanks() : SilentSites(/*is_open=*/false) {}
-};
 
 TEST_F(SilentRanks, TimeOutTogether) {
   start_round_that_two_others_miss();
@@ -771,4 +536,4 @@ TEST_F(SilentRanks, TimeOutTogether) {
 }
 
 }  // namespace
-}  // namespace tacit::tcp::test::star_test
+}  // namespace tacit::tcp::test::control_plane_test

@@ -154,21 +154,6 @@ TEST(Listener, PeerConnectsDuringAFloodFromManyAddresses) {
   for (const RawSocket& socket : peer) EXPECT_TRUE(completes_handshake(server, socket));
 }
 
-TEST(Listener, NeverEvictsACallback) {
-  TestListener server(some_secret, 8, 60);
-  const RawListener peer;
-  server.loop().run([&] {
-    asio::ip::tcp::socket socket(server.loop().context());
-    socket.connect({asio::ip::address_v4::loopback(), static_cast<unsigned short>(peer.port())});
-    server.listener().serve({make_plain_stream(std::move(socket)), make_hello(2), "127.0.0.1"}, 60, [] {});
-  });
-  const RawSocket callback = peer.accept();
-  std::vector<RawSocket> idle;
-  for (int k = 0; k < 50; ++k) idle.emplace_back(server.port());
-  EXPECT_TRUE(server.wait_for_rejection("42 were evicted"));
-  EXPECT_TRUE(completes_handshake(server, callback));
-}
-
 // The loopback interface has only one IPv6 address, so this test makes no connections.
 TEST(Listener, GroupsIpv6AddressesByPrefix) {
   const auto source = [](const char* address) { return source_of(asio::ip::make_address(address)); };

@@ -272,10 +272,10 @@ TEST(Rendezvous, RequiresASecretOnExternalInterfaces) {
       settings.environment = environment;
     });
   };
-  EXPECT_THAT(with(environment_with({})).run_one(0, rendezvous),
-              AllOf(HasSubstr(outer->address), HasSubstr("no secret is set"),
-                    HasSubstr("openssl rand -hex 32"), HasSubstr("chmod 600"), HasSubstr("tacit launch"),
-                    HasSubstr("torchrun"), HasSubstr("runtime_env")));
+  EXPECT_THAT(
+      with(environment_with({})).run_one(0, rendezvous),
+      AllOf(HasSubstr(outer->address), HasSubstr("no secret is set"), HasSubstr("openssl rand -hex 32"),
+            HasSubstr("chmod 600"), HasSubstr("tacit launch"), HasSubstr("torchrun")));
   const Ranks safe = with(environment_with({{"TACIT_SECRET", some_secret}}));
   EXPECT_THAT(safe.run([&](Backend& backend) {
     backend.rendezvous({});

@@ -1,7 +1,7 @@
-// Fuzzes the control messages between ranks and the coordinator. The first byte selects the message type.
+// Fuzzes the control messages between ranks and between launchers. The first byte selects the message type.
 #include "backends/tcp/messages.h"
+#include "backends/tcp/roster.h"
 #include "fuzz.h"
-#include "session/load_balancer.h"
 
 namespace tacit::tcp {
 namespace {
@@ -25,23 +25,6 @@ void compare(const std::vector<RankInfo>& all) {
     fuzz_check(!config_mismatch(all).value_or("none").empty(), "a mismatch has a description");
 }
 
-// The first byte is the number of sites.
-void read_record(std::string_view text) {
-  if (text.empty()) return;
-  const int sites = static_cast<unsigned char>(text[0]);
-  const StepRecord record = StepRecord::parse(std::as_bytes(std::span(text)).subspan(1), sites);
-  const auto bytes = record.serialize();
-  fuzz_check(StepRecord::parse(bytes, sites).serialize() == bytes, "the record round-trips");
-  for (int rank = 0; rank < sites; ++rank)
-    fuzz_check(record.fraction(rank) >= 0 && record.fraction(rank) <= 1, "a part is within the batch");
-}
-
-void read_report(std::string_view text) {
-  const StepReport report = StepReport::parse(std::as_bytes(std::span(text)));
-  const std::vector reports{report, StepReport{.batches_per_s = 1, .batch = report.batch}};
-  fuzz_check(LoadBalancer().update(0, report.batch, reports).parts[1] > 0, "another site still gets a part");
-}
-
 void read(char kind, std::string_view text) {
   switch (kind) {
     case 's': return void(read_as<Status>(text));
@@ -53,8 +36,9 @@ void read(char kind, std::string_view text) {
     case 'b': return void(read_as<int>(text));
     case 'i': return void(read_as<RankInfo>(text));
     case 't': return compare(read_as<std::vector<RankInfo>>(text));
-    case 'R': return read_record(text);
-    case 'S': return read_report(text);
+    case 'l': return void(read_as<LauncherMessage>(text));
+    case 'r': return void(read_as<Roster>(text));
+    case 'j': return void(Invitation::parse(std::string(text)));
     default: return read_header(text);
   }
 }

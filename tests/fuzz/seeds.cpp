@@ -7,8 +7,8 @@
 
 #include "backends/tcp/handshake.h"
 #include "backends/tcp/messages.h"
+#include "backends/tcp/roster.h"
 #include "codec_cases.h"
-#include "session/step_record.h"
 
 namespace tacit::tcp {
 namespace {
@@ -67,12 +67,9 @@ void write_control(const Seeds& seeds) {
   seeds.write("bye", 'b', pack(3));
   seeds.write("introduction", 'i', pack(one));
   seeds.write("table", 't', pack(std::vector{one, other, one}));
-  const StepRecord record{.partition = {true, {3, 0}},
-                          .states = {SiteState::training, SiteState::leaving},
-                          .plan = RoundPlan{2, {0.5, true}}};
-  seeds.write("record", 'R', '\2' + std::string(as_text(record.serialize())));
-  const StepReport report{.batches_per_s = 2};
-  seeds.write("report", 'S', as_text(std::as_bytes(std::span(&report, 1))));
+  seeds.write("launcher", 'l', pack(LauncherMessage{LauncherMessage::Kind::call, "", 1, 2, 3}));
+  seeds.write("roster", 'r', pack(Roster{"key", {.share = {"out"}}, {{1, "a", "/"}, {2, "b", "/"}}}));
+  seeds.write("invitation", 'j', std::string(64, 'a') + "@[::1]:29600");
 }
 
 Bytes message_of(const Codec& codec, const Layout& layout) {

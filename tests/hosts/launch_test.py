@@ -1,57 +1,66 @@
-"""Tests that `tacit launch` starts ranks on remote hosts and leaves no processes behind."""
+"""Tests native programs on three machines, of which two refuse inbound connections."""
 
 import os
+import pathlib
+import re
+import shutil
 import signal
+import unittest
 
 import cluster
+import firewalls
+
+POINTS = pathlib.Path(cluster.GOLDEN_NODE).with_name("points")
 
 
+@unittest.skipUnless(shutil.which("nft"), "nft not found")
 class Launch(cluster.HostsTestCase):
-    def command(self, *args):
-        return [
-            cluster.PROGRAM,
-            "launch",
-            "-H",
-            ",".join(f"{address}:2" for address in cluster.ADDRESSES[:2]),
-            *args,
-        ]
+    def setUp(self):
+        super().setUp()
+        for host in (2, 3):
+            firewalls.refuse_inbound(host)
+            self.addCleanup(firewalls.open_firewall, host)
 
-    def expect_no_processes(self):
-        self.wait_until(lambda: not cluster.running(), [], 15)
+    def launch(self, flags, *program):
+        """Starts the first machine, and runs the command that it prints on the other two."""
+        command = [cluster.PROGRAM, "launch", "--nnodes=3", "--master-addr=host1", *flags]
+        first = self.start(["on-host", "1", *command, "--no-python", *program])
+        self.wait_until(lambda: "Or pass" in first.output(), [first])
+        invitation = re.search("TACIT_INVITATION=.*", first.output())[0]
+        path = f"{os.path.dirname(cluster.PROGRAM)}:{os.environ['PATH']}"
+        others = [self.start(["on-host", host, "sh", "-c", invitation], PATH=path) for host in "23"]
+        return first, *others
 
-    def test_prefixes_lines_with_rank(self):
-        output = self.run_checked(self.command("sh", "-c", "echo rank $RANK on $(hostname)"))
-        placement = enumerate(["host1", "host1", "host2", "host2"])
-        self.assertEqual(
-            sorted(output.splitlines()),
-            [f"[{rank}] rank {rank} on {host}" for rank, host in placement],
-        )
+    def test_a_cpp_program_trains_through_an_invitation(self):
+        machines = self.launch(["--nproc-per-node=2"], POINTS, "gossip-pga")
+        for machine in machines:
+            self.assertEqual(self.finish(machine), 0, machine.output())
+        self.assertRegex(machines[0].output(), r"6 ranks, accuracy 9[5-9]")
+        self.assertIn("forwards the traffic between host2 and host3", machines[0].output())
 
-    def test_trains_and_cleans_up(self):
-        output = self.run_checked(
-            self.command("tacit", "run", "--method", "gossip-pga", "--steps", "50")
-        )
-        self.assertEqual(sorted(cluster.rank_pids(output)), [0, 1, 2, 3])
-        self.assertRegex(output, r"(?m)^\[0\] results: runs/gossip-pga-1, report:")
-        self.expect_no_processes()
+    def test_every_recipe_gives_the_models_of_threads(self):
+        machines = self.launch([], cluster.GOLDEN_NODE, "tcp")
+        for machine in machines:
+            self.assertEqual(self.finish(machine), 0, machine.output())
+        printed = cluster.sorted_lines(machine.output() for machine in machines)
+        self.assertLessEqual(set(cluster.threads_output(3)), set(printed))
 
-    def test_continues_until_quorum_is_lost_and_cleans_up(self):
-        before = cluster.bytes_sent(2)
-        job = self.start(self.command("tacit", "run", "--method", "gossip", *cluster.ENDLESS))
-        self.wait_until(
-            lambda: (
-                len(cluster.rank_pids(job.output())) == 4
-                and cluster.bytes_sent(2) > before + 200_000
-            ),
-            [job],
-        )
-        os.kill(cluster.rank_pids(job.output())[3], signal.SIGKILL)
-        # Reported by rank 0, not by the launcher.
-        self.wait_until(lambda: "has died" in job.output(), [job])
-        os.kill(cluster.rank_pids(job.output())[1], signal.SIGKILL)
-        self.assertEqual(self.finish(job, 20), 128 + signal.SIGKILL)
-        self.assertRegex(job.output(), r"rank 3.*host2|10\.77\.0\.2.*rank 3")
-        self.expect_no_processes()
+    def test_continues_until_the_quorum_is_lost_and_leaves_no_process(self):
+        before = cluster.bytes_sent(3)
+        run = ["tacit", "run", "--method", "gossip", *cluster.ENDLESS]
+        first, second, third = self.launch(["--min-ranks=2"], *run)
+        self.wait_until(lambda: cluster.bytes_sent(3) > before + 200_000, [first, second, third])
+        pids = cluster.rank_pids(first.output())
+
+        os.kill(pids[1], signal.SIGKILL)
+        self.assertEqual(self.finish(second), 128 + signal.SIGKILL)
+        self.wait_until(lambda: "continuing with 2" in first.output(), [first, third])
+
+        os.kill(pids[2], signal.SIGKILL)
+        self.assertEqual(self.finish(third), 128 + signal.SIGKILL)
+        self.assertNotEqual(self.finish(first), 0)
+        self.assertIn("only 1 of 3 ranks remain", first.output())
+        self.assertEqual(cluster.running(), [])
 
 
 if __name__ == "__main__":

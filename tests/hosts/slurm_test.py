@@ -1,6 +1,4 @@
-"""Runs examples/sites/site.sbatch under a real Slurm controller, with a node on each of two virtual
-hosts.
-"""
+"""Runs examples/launch.sbatch under a real Slurm controller, on two virtual hosts."""
 
 import os
 import pathlib
@@ -26,16 +24,17 @@ NodeName=host[2-3]
 PartitionName=all Nodes=ALL Default=YES
 """
 SCRIPT = """
-import os, time, torch, tacit.torch
-model = torch.nn.Linear(8, 8)
+import os, socket, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-with tacit.torch.Site(model, optimizer, batch_size=1, batch="grow") as site:
-    while not os.path.exists("stop"):
-        optimizer.zero_grad()
-        model(torch.randn(8)).square().sum().backward()
-        time.sleep(0.05)
-        optimizer.step()
-print("final model", model.weight.tolist())
+for step in range(20):
+    optimizer.zero_grad()
+    model(torch.randn(8)).square().sum().backward()
+    optimizer.step()
+    if step == 10 and dist.get_rank() == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os._exit(1)
+print(f"{socket.gethostname()} has the model {model.module.weight.tolist()}")
 """
 
 
@@ -60,53 +59,29 @@ class Slurm(cluster.HostsTestCase):
             ]
         )
         self.wait_until((self.directory / "munge.socket").exists, [munge])
-        return [
+        for host in (1, 2, 3):
             self.start(["on-host", str(host), "slurmctld" if host == 1 else "slurmd", "-D"])
-            for host in (1, 2, 3)
-        ]
 
     def slurm(self, *command, **env):
         return self.run_checked(["on-host", "1", *command], **env).strip()
 
-    def test_a_site_leaves_before_its_time_limit_and_rejoins_from_another_node(self):
-        library = pathlib.Path(cluster.PROGRAM).parent / "src/libtacit_c.so"
+    def test_trains_a_script_and_restarts_it(self):
+        programs = pathlib.Path(cluster.PROGRAM).parent
         self.base_env |= {
-            "TACIT_SECRET": self.secret,
+            "PATH": f"{programs}:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT / "python"),
-            "TACIT_LIBRARY": str(library),
+            "TACIT_LIBRARY": str(programs / "src/libtacit_c.so"),
         }
         (self.directory / "train.py").write_text(SCRIPT)
-        (log := self.directory / "site.log").touch()
+        log = self.directory / "job.log"
+        self.start_slurm()
+        flags = ["--max-restarts=1", "--method=parallel"]
+        batch = ["sbatch", "--wait", "--nodes=2", f"--output={log}"]
         self.addCleanup(lambda: print(log.read_text()))
-        daemons, first = (
-            self.start_slurm(),
-            self.start(["on-host", "4", "python3", "-B", "train.py"]),
-        )
-        job = self.slurm(
-            "sbatch",
-            "--parsable",
-            f"--output={log}",
-            ROOT / "examples/sites/site.sbatch",
-            "train.py",
-            TACIT_JOIN="host4",
-        )
-        self.wait_until(lambda: "takes whole batches" in log.read_text(), [first, *daemons])
-        node = self.slurm("squeue", "--noheader", "--format=%N")
-        self.slurm("scontrol", "update", f"NodeName={node}", "State=DRAIN", "Reason=test")
-        self.slurm("scancel", "--batch", "--signal=USR1", job)
-        self.wait_until(
-            lambda: log.read_text().count(f"site lab-{job} is joining job") == 2,
-            [first, *daemons],
-            100,
-        )
-        self.assertIn("has received SIGTERM, and leaves the job", log.read_text())
-        self.assertNotEqual(self.slurm("squeue", "--noheader", "--format=%N"), node)
-        (self.directory / "stop").touch()
-        self.assertEqual(self.finish(first), 0, first.output())
-        self.wait_until(
-            lambda: "JobState=COMPLETED" in self.slurm("scontrol", "show", "job", job), daemons
-        )
-        self.assertIn(re.search("final model .*", first.output())[0], log.read_text())
+        self.slurm(*batch, ROOT / "examples/launch.sbatch", *flags, "train.py")
+        models = dict(re.findall(r"(host\d) has the model (.*?]])", log.read_text()))
+        self.assertEqual(models["host2"], models["host3"])
+        self.assertIn("restart 1 of 1", log.read_text())
 
 
 if __name__ == "__main__":

@@ -128,10 +128,11 @@ TEST(Hosts, DelayFrames) {
 TEST(Hosts, AutoMeasuresTheWholeLatency) {
   const TempDirectory directory;
   const std::string tacit = test::tacit_program();
-  Hosts hosts({"-n", "3", "--rtt-ms", "100", "--", "sh", "-c",
-               tacit + " launch -H 10.77.0.1,10.77.0.2,10.77.0.3 -- " + tacit +
-                   " run --method auto --task quadratic --steps 2 --save-every 1 --out " +
-                   directory.path().string() + " 2>&1"});
+  const std::string launch = tacit + " launch --nnodes 3 --master-addr host1 --node-rank $k --no-python ";
+  const std::string run = "tacit run --method auto --task quadratic --steps 2 --save-every 1 --out ";
+  Hosts hosts({"-n", "3", "--rtt-ms", "100", "--", "env", "TACIT_SECRET=" + std::string(64, 'a'), "sh", "-c",
+               "for k in 2 1 0; do on-host $((k + 1)) " + launch + run + directory.path().string() +
+                   " 2>&1 & done; wait $!"});
   const std::string output = hosts.output();
   SKIP_WITHOUT_NAMESPACES(hosts);
   ASSERT_EQ(hosts.code(), 0) << output;
@@ -141,7 +142,7 @@ TEST(Hosts, AutoMeasuresTheWholeLatency) {
   EXPECT_GT(latency_s, 0.045);
 }
 
-TEST(Hosts, SupportSshWithCleanEnvironment) {
+TEST(Hosts, EmulateSshForMpirun) {
   Hosts hosts({"-n", "2", "--", "sh", "-c",
                "export MINE=here; on-host 1 ssh -T -o BatchMode=yes host2 'hostname; echo [$MINE]' a 'b  c'; "
                "ssh nowhere true"});

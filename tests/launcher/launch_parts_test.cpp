@@ -5,7 +5,6 @@
 #include <csignal>
 
 #include "base/text.h"
-#include "launcher/agent.h"
 #include "launcher/launch.h"
 #include "launcher/output.h"
 #include "process.h"
@@ -14,7 +13,6 @@ namespace tacit::launch::launch_parts_test {
 namespace {
 
 using testing::ElementsAre;
-using testing::HasSubstr;
 
 std::string prefixed(const std::vector<std::string>& pieces) {
   LinePrefixer stream("[3] ");
@@ -46,55 +44,10 @@ TEST(LinePrefixer, PassesThroughWithoutPrefix) {
   EXPECT_EQ(stream.put("a\rb") + stream.end(), "a\rb");
 }
 
-TEST(AgentMessages, DecodesChunksOfAnyLength) {
-  const std::string out = encode_message({MessageKind::out, 7, 0, std::string_view("x\0y", 3)});
-  const std::string ended = encode_message({MessageKind::exited, 8, -1});
-  const std::string all = out + ended;
-  for (std::size_t piece = 1; piece <= all.size(); ++piece) {
-    std::string bytes;
-    std::vector<std::string> got;
-    for (std::size_t first = 0; first < all.size(); first += piece) {
-      bytes += all.substr(first, piece);
-      consume_messages(bytes, [&](const Message& message) { got.push_back(encode_message(message)); });
-    }
-    EXPECT_THAT(got, ElementsAre(out, ended)) << piece;
-    EXPECT_EQ(bytes, "");
-  }
-}
-
-TEST(AgentMessages, RoundTrip) {
-  std::string bytes = encode_message({MessageKind::start_failed, 3, 127, "no 'x'\n"});
-  consume_messages(bytes, [](const Message& message) {
-    EXPECT_EQ(message.kind, MessageKind::start_failed);
-    EXPECT_EQ(message.rank, 3);
-    EXPECT_EQ(message.value, 127);
-    EXPECT_EQ(message.text, "no 'x'\n");
-  });
-  EXPECT_EQ(bytes, "");
-}
-
-TEST(AgentMessages, RejectsGarbage) {
-  std::string bytes = "Last login: yesterday";
-  EXPECT_THAT(error_or_empty([&] { consume_messages(bytes, [](const Message&) {}); }),
-              HasSubstr("malformed message"));
-}
-
-TEST(AgentGreeting, SkipsShellOutput) {
-  std::string bytes;
-  for (const char* piece : {"", "Welcome!\n", "\ntacit-agent ", "0.0"}) {
-    bytes += piece;
-    EXPECT_FALSE(consume_greeting(bytes, "a")) << piece;
-  }
-  bytes += ".1\n";
-  EXPECT_THAT(error_or_empty([&] { consume_greeting(bytes, "a"); }),
-              HasSubstr("host a has tacit 0.0.1, but this machine has"));
-}
-
-// For secondary failures, see LaunchHosts.WaitsForAllHostsBeforeReportingRootCause.
 TEST(RootCause, IsFirstFailureRatherThanLaterKill) {
-  LauncherProcess job({"-n", "2", "--grace", "20"}, "test $RANK = 1 && exit 3; sleep 2; kill -9 $$");
+  LauncherProcess job(ranks(2, {"--grace", "20"}), "test $RANK = 1 && exit 3; sleep 2; kill -9 $$");
   EXPECT_EQ(job.code(), 3);
-  EXPECT_THAT(job.err(), testing::StartsWith("tacit launch: rank 1 "));
+  EXPECT_THAT(job.err(), testing::StartsWith("tacit: rank 1 "));
 }
 
 TEST(ExitStatus, DescribesExitCodeOrSignal) {
@@ -104,39 +57,15 @@ TEST(ExitStatus, DescribesExitCodeOrSignal) {
   EXPECT_EQ(exit_code(W_EXITCODE(0, SIGKILL)), 137);
 }
 
-Settings ssh_settings(const std::vector<std::string>& ssh, const std::string& path) {
-  Settings settings;
-  settings.ssh = ssh;
-  settings.remote_path = path;
-  return settings;
+TEST(Environment, OfANativeProgramLacksTheVariablesOfOtherLaunchers) {
+  const std::vector<const char*> inherited = {
+      "HOME=/root", "SLURM_PROCID=0",    "SLURM_JOB_ID=5", "PMI_RANK=1", "OMPI_COMM_WORLD_RANK=1",
+      "RANK=7",     "TACIT_GATEWAY=old", nullptr};
+  EXPECT_THAT(build_environment(inherited.data(), {{"RANK", "0"}}, /*is_script=*/false),
+              ElementsAre("HOME=/root", "SLURM_JOB_ID=5", "RANK=0"));
 }
 
-TEST(RemoteShell, RunsSshNoninteractively) {
-  Settings settings = ssh_settings({"/usr/bin/ssh", "-v"}, "/opt/my tacit");
-  settings.ssh_port = 2222;
-  const auto command = agent_command({"ann@b", 2, false}, settings);
-  EXPECT_EQ(command.front(), "/usr/bin/ssh");
-  EXPECT_THAT(command,
-              testing::IsSupersetOf({"-v", "BatchMode=yes", "ConnectTimeout=30", "-p", "2222", "ann@b"}));
-  EXPECT_EQ(command.back(), "exec '/opt/my tacit' launch --agent");
-  EXPECT_THAT(agent_command({"localhost", 2, true}, settings),
-              ElementsAre("/proc/self/exe", "launch", "--agent"));
-}
-
-TEST(RemoteShell, PassesOnlyHostAndCommandToOtherShells) {
-  EXPECT_THAT(agent_command({"b", 2, false}, ssh_settings({"./agent.sh"}, "/bin/tacit")),
-              ElementsAre("./agent.sh", "b", "exec /bin/tacit launch --agent"));
-}
-
-TEST(RemoteShell, ExplainsConnectionFailures) {
-  Settings settings = ssh_settings({"ssh"}, "/opt/tacit");
-  settings.ssh_port = 22;
-  EXPECT_THAT(describe_connection_failure({"b", 2, false}, settings, 127),
-              HasSubstr("/opt/tacit is missing"));
-  EXPECT_THAT(describe_connection_failure({"b", 2, false}, settings, 255), HasSubstr("`ssh -p 22 b true`"));
-}
-
-TEST(RemoteShell, QuotesShellArguments) {
+TEST(ShellQuote, QuotesOnlyIfNecessary) {
   EXPECT_EQ(shell_quote("/usr/bin/tacit-1.0"), "/usr/bin/tacit-1.0");
   EXPECT_EQ(shell_quote("it's"), "'it'\\''s'");
   EXPECT_EQ(shell_quote(""), "''");

@@ -2,9 +2,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include <algorithm>
 #include <csignal>
-#include <thread>
 
 #include "process.h"
 
@@ -18,33 +16,31 @@ const std::string ignores_signals =
     "trap '' TERM INT HUP; echo pid $$; sleep 300 & echo pid $!; "
     "setsid sh -c 'echo pid $$; sleep 300' & wait; wait";
 
-void expect_all_gone(const std::vector<pid_t>& pids) {
-  for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return !alive(pid); })) << pid;
-}
+// Prints a line for each signal, and ends on request.
+const std::string reports_signals =
+    "trap 'echo signaled' INT TERM HUP; echo pid $$; " + await_go + "; echo over";
 
-std::vector<pid_t> children_of(pid_t parent) {
-  std::vector<pid_t> children;
-  for (const auto& entry : std::filesystem::directory_iterator("/proc")) {
-    const std::string name = entry.path().filename();
-    if (name.find_first_not_of("0123456789") != std::string::npos) continue;
-    const std::string text = TempDirectory::read(entry.path() / "stat");
-    if (text.empty()) continue;
-    if (std::stoi(text.substr(text.rfind(')') + 4)) == parent) children.push_back(std::stoi(name));
-  }
-  return children;
+void expect_one_signal_each(LauncherProcess& job, int number) {
+  EXPECT_TRUE(becomes_true([&] { return job.lines_after("signaled").size() == 2; }));
+  job.go();
+  EXPECT_EQ(job.code(), 128 + number) << job.err();
+  EXPECT_EQ(job.lines_after("signaled").size(), 2U);
+  EXPECT_EQ(job.lines_after("over").size(), 2U);
+  EXPECT_THAT(job.err(), HasSubstr("asked all ranks to stop"));
 }
 
 TEST(LaunchShutdown, CleansUpWhenRankFails) {
-  LauncherProcess job({"-n", "3", "--grace", "0.2"},
-                      "test $RANK = 2 && { sleep 1; exit 5; }; " + ignores_signals);
+  LauncherProcess job(ranks(3, {"--grace", "0.2"}),
+                      "test $RANK = 2 && { " + await_go + "; exit 5; }; " + ignores_signals);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
+  job.go();
   EXPECT_EQ(job.code(), 5) << job.err();
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
 TEST(LaunchShutdown, CleansUpWhenRankIsKilled) {
-  LauncherProcess job({"-n", "2", "--grace", "0.2"}, ignores_signals);
+  LauncherProcess job(ranks(2, {"--grace", "0.2"}), ignores_signals);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
   kill(pids[0], SIGKILL);
@@ -54,50 +50,34 @@ TEST(LaunchShutdown, CleansUpWhenRankIsKilled) {
 }
 
 TEST(LaunchShutdown, CleansUpAfterSuccess) {
-  LauncherProcess job({"-n", "2"}, "sleep 300 & echo pid $!; setsid sleep 300 & echo pid $!");
+  LauncherProcess job(ranks(2), "sleep 300 & echo pid $!; setsid sleep 300 & echo pid $!");
   EXPECT_EQ(job.code(), 0) << job.err();
   const auto pids = job.pids(4);
   ASSERT_EQ(pids.size(), 4U);
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchShutdown, CleansUpWhenLauncherIsKilled) {
-  LauncherProcess job({"-n", "2"}, ignores_signals);
-  const auto pids = job.pids(6);
-  ASSERT_EQ(pids.size(), 6U);
+TEST(LaunchShutdown, KillsRanksWhenLauncherIsKilled) {
+  LauncherProcess job(ranks(2), "trap '' TERM INT HUP; echo pid $$; exec sleep 300");
+  const auto pids = job.pids(2);
+  ASSERT_EQ(pids.size(), 2U);
   job.signal(SIGKILL);
   EXPECT_EQ(job.code(), 137);
-  expect_all_gone(pids);
-}
-
-TEST(LaunchShutdown, CleansUpWhenAgentIsKilled) {
-  LauncherProcess job({"-n", "2", "--grace", "0.2"}, ignores_signals);
-  const auto pids = job.pids(6);
-  ASSERT_EQ(pids.size(), 6U);
-  const auto agents = children_of(job.pid());
-  ASSERT_EQ(agents.size(), 1U);
-  kill(agents[0], SIGKILL);
-  EXPECT_EQ(job.code(), 255);
-  EXPECT_THAT(job.err(), HasSubstr("the connection to host localhost was lost"));
-  for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
+  for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return !alive(pid); })) << pid;
 }
 
 TEST(LaunchShutdown, ForwardsEachSignalOnce) {
   for (const int number : {SIGINT, SIGTERM, SIGHUP}) {
-    LauncherProcess job(
-        {"-n", "2"},
-        "trap 'echo signaled' INT TERM HUP; echo pid $$; sleep 1.5 & wait; wait; wait; echo over");
+    LauncherProcess job(ranks(2), reports_signals);
     ASSERT_EQ(job.pids(2).size(), 2U);
     job.signal(number);
-    EXPECT_EQ(job.code(), 128 + number) << job.err();
-    EXPECT_EQ(job.lines_after("signaled").size(), 2U) << job.out();
-    EXPECT_THAT(job.err(), HasSubstr("asked all ranks to stop"));
+    expect_one_signal_each(job, number);
   }
 }
 
 TEST(LaunchShutdown, ForwardsUserSignalsWithoutStopping) {
   LauncherProcess job(
-      {"-n", "2"},
+      ranks(2),
       "trap 'echo one' USR1; trap 'echo two; exit 0' USR2; echo pid $$; while :; do sleep 0.1; done");
   ASSERT_EQ(job.pids(2).size(), 2U);
   job.signal(SIGUSR1);
@@ -108,7 +88,7 @@ TEST(LaunchShutdown, ForwardsUserSignalsWithoutStopping) {
 }
 
 TEST(LaunchShutdown, KillsOnSecondInterrupt) {
-  LauncherProcess job({"-n", "2"}, ignores_signals);
+  LauncherProcess job(ranks(2), ignores_signals);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
   job.signal(SIGINT);
@@ -120,7 +100,7 @@ TEST(LaunchShutdown, KillsOnSecondInterrupt) {
 }
 
 TEST(LaunchShutdown, KillsAfterStopTimeout) {
-  LauncherProcess job({"-n", "2", "--stop-timeout", "0.3"}, ignores_signals);
+  LauncherProcess job(ranks(2, {"--stop-timeout", "0.3"}), ignores_signals);
   const auto pids = job.pids(6);
   ASSERT_EQ(pids.size(), 6U);
   job.signal(SIGTERM);
@@ -129,50 +109,36 @@ TEST(LaunchShutdown, KillsAfterStopTimeout) {
 }
 
 TEST(LaunchShutdown, ForwardsOneInterruptPerCtrlC) {
-  LauncherProcess job({"-n", "2"},
-                      "trap 'echo signaled' INT; echo pid $$; sleep 1.5 & wait; wait; wait; echo over", {},
-                      LauncherProcess::Output::terminal);
+  LauncherProcess job(ranks(2), reports_signals, {}, LauncherProcess::Output::terminal);
   ASSERT_EQ(job.pids(2).size(), 2U);
   job.type('\x03');
-  EXPECT_EQ(job.code(), 130) << job.err();
-  EXPECT_EQ(job.lines_after("signaled").size(), 2U);
-  EXPECT_EQ(job.lines_after("over").size(), 2U);
+  expect_one_signal_each(job, SIGINT);
 }
 
 TEST(LaunchShutdown, SuspendsAndResumesRanks) {
-  LauncherProcess job({"-n", "2", "--lost-timeout", "2"}, "sleep 3 & echo pid $$; wait; echo over");
+  LauncherProcess job(ranks(2), "(" + await_go + ") & echo pid $$; wait; echo over");
   const auto pids = job.pids(2);
   ASSERT_EQ(pids.size(), 2U);
   job.signal(SIGTSTP);
   for (const pid_t pid : pids) EXPECT_TRUE(becomes_true([pid] { return state_of(pid) == 'T'; }));
   EXPECT_TRUE(becomes_true([&] { return state_of(job.pid()) == 'T'; }));
-  std::this_thread::sleep_for(std::chrono::milliseconds(3000));
+  job.go();
   job.signal(SIGCONT);
   EXPECT_EQ(job.code(), 0) << job.err();
   EXPECT_EQ(job.lines_after("over").size(), 2U);
 }
 
-TEST(LaunchShutdown, AgentKillsRanksAfterHeartbeatTimeout) {
-  LauncherProcess job({"-n", "2", "--lost-timeout", "1"}, ignores_signals);
-  const auto pids = job.pids(6);
-  ASSERT_EQ(pids.size(), 6U);
-  job.signal(SIGSTOP);
-  expect_all_gone(pids);
-  job.signal(SIGCONT);
-  EXPECT_EQ(job.code(), 255);
-}
-
-TEST(LaunchShutdown, BlockedOutputDoesNotCauseTimeout) {
-  LauncherProcess job({"-n", "2", "--lost-timeout", "2", "--verbose"},
-                      "head -c 3000000 /dev/zero | tr '\\0' '\\n'", {}, LauncherProcess::Output::unread_pipe);
-  std::this_thread::sleep_for(std::chrono::milliseconds(3000));
+TEST(LaunchShutdown, LosesNoOutputToASlowReader) {
+  LauncherProcess job(ranks(2, {"--tee", "1"}), "head -c 1000000 /dev/zero | tr '\\0' '\\n'", {},
+                      LauncherProcess::Output::unread_pipe);
   const std::string text = job.read_all();
   EXPECT_EQ(job.code(), 0) << job.err();
-  EXPECT_EQ(text.size(), 2 * 3000000 * std::string("[0] \n").size());
+  EXPECT_EQ(text.size(), 2 * 1000000 * std::string("[0] \n").size());
 }
 
 TEST(LaunchShutdown, StopsWhenOutputPipeCloses) {
-  LauncherProcess job({"-n", "2"}, "while :; do echo x; done", {}, LauncherProcess::Output::closed_pipe);
+  LauncherProcess job(ranks(2, {"--tee", "1"}), "while :; do echo x; done", {},
+                      LauncherProcess::Output::closed_pipe);
   EXPECT_EQ(job.code(), 128 + SIGPIPE);
   EXPECT_THAT(job.err(), HasSubstr("cannot write to standard output: Broken pipe"));
 }

@@ -107,11 +107,11 @@ TEST(Auto, FillsASlowLinkWithoutWaitingForIt) {
   }
 }
 
-TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
+TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
   const auto plan_for = [](double overhead_s) {
     const LinkStats link{.elements = 1e6, .s_per_byte = 2e-6, .step_s = 0.1, .overlaps = true};
     const auto schedule = schedules().make("auto");
-    const auto state = schedule->start({.nodes = 2, .has_sites = true});
+    const auto state = schedule->start({.nodes = 2});
     state->on_probe(link);
     for (long round = 0; round < 40; ++round) {
       const double bytes = state->message_plan().bits / 8 * link.elements,
@@ -119,7 +119,7 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
       AverageStats stats{round, 0, 0, 0};
       const schedule::RoundPlanner planner({1, INFINITY, 1000, 2}, link);
       const double cpu_codec_s = 1.3e-9 * link.elements * planner.codec_cost(state->message_plan());
-      stats.times = {bytes, transfer_s, transfer_s, link.step_s, cpu_codec_s + overhead_s, true, 0.004};
+      stats.times = {bytes, transfer_s, transfer_s, link.step_s, cpu_codec_s + overhead_s, true, 0.04};
       state->on_average(stats);
     }
     return std::pair(state->period(), state->message_plan().bits);
@@ -128,27 +128,6 @@ TEST(Auto, AmortizesTheOverheadOfSitesWithoutSendingLess) {
   EXPECT_EQ(plan_for(0).first, 1);
   EXPECT_EQ(period, 2);
   EXPECT_GE(bits / 2, plan_for(0).second);
-}
-
-TEST(Auto, WaitsForEachChangeToBeAnnouncedBetweenSites) {
-  const LinkStats link{.elements = 1e6, .s_per_byte = 2e-6, .step_s = 0.1, .overlaps = true};
-  const auto state = schedules().make("auto")->start({.nodes = 2, .has_sites = true});
-  EXPECT_EQ(state->proposed_plan(), std::nullopt);
-  state->on_probe(link);
-  RoundPlan announced = state->proposed_plan().value();
-  for (int record = 0; record < 2; ++record) {
-    state->follow(announced);
-    const double bytes = announced.message.bits / 8 * link.elements;
-    const double transfer_s = bytes * link.s_per_byte / 100;  // as within a traffic shaper's burst
-    AverageStats stats{0, 0, 0, 0};
-    stats.times = {bytes, transfer_s, transfer_s, link.step_s, 1e-4, true};
-    for (long round = 0; round < 100; ++round) state->on_average(stats);
-    EXPECT_EQ(state->message_plan(), announced.message);
-    const RoundPlan proposed = state->proposed_plan().value();
-    EXPECT_GT(proposed.message.bits, announced.message.bits);
-    EXPECT_LT(proposed.message.bits, 2.5 * announced.message.bits) << "the rate doubles at most once";
-    announced = proposed;
-  }
 }
 
 TEST(Auto, KeepsItsPlanOnAConstantLink) {

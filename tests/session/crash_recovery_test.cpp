@@ -57,8 +57,9 @@ TEST(CrashRecovery, TwentyRandomKillsGiveIdenticalModel) {
 
 TEST(CrashRecovery, KeepsNewestCheckpointsInMultiprocessJob) {
   const Program tacit;
-  const ProcessResult result = tacit({"launch", "-n", "3", "--", test::tacit_program(), "run", "--steps",
-                                      "60", "--save-every", "7", "--keep-checkpoints", "3", "--out", "out"});
+  const ProcessResult result =
+      tacit({"launch", "--nproc-per-node", "3", "--no-python", test::tacit_program(), "run", "--steps", "60",
+             "--save-every", "7", "--keep-checkpoints", "3", "--out", "out"});
   ASSERT_EQ(result.code, 0) << result.err;
   std::vector<std::string> left;
   for (const auto& entry :

@@ -12,7 +12,7 @@ namespace tacit::guest_test {
 namespace {
 
 std::string output_of(const std::string& program) {
-  LauncherProcess job({"-n", "4"}, program);
+  LauncherProcess job(ranks(4, {"--tee", "3"}), program);
   EXPECT_EQ(job.code(), 0) << job.err();
   return job.out();
 }

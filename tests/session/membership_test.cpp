@@ -360,8 +360,8 @@ TEST(ElasticJob, RespawnedRankRejoins) {
                              "kill -9 $!; kill -9 $$; fi; exec " +
                              run;
   const Program tacit;
-  const ProcessResult result =
-      tacit({"launch", "-n", "3", "--min-ranks", "2", "--respawn", "1", "--", "sh", "-c", script});
+  const ProcessResult result = tacit({"launch", "--nproc-per-node", "3", "--min-ranks", "2", "--respawn", "1",
+                                      "--no-python", "sh", "-c", script});
   EXPECT_EQ(result.code, 0) << result.err;
   EXPECT_THAT(result.err, HasSubstr("has joined; continuing with 3"));
   EXPECT_THAT(result.out, HasSubstr("finished"));

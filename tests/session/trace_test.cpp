@@ -68,7 +68,7 @@ TEST(Trace, HasOneTimelinePerRankOnEveryBackend) {
     std::vector<std::string> args(run.begin() + 1, run.end());
     args.emplace_back(backend);
     if (std::string(backend) == "tcp")
-      args.insert(args.begin(), {"launch", "-n", "4", "--", test::tacit_program()});
+      args.insert(args.begin(), {"launch", "--nproc-per-node", "4", "--no-python", test::tacit_program()});
     const ProcessResult result = tacit(args);
     ASSERT_EQ(result.code, 0) << result.err;
     const json trace = json::parse(TempDirectory::read(tacit.directory().path() / "traced" / "trace.json"));
@@ -99,7 +99,7 @@ TEST(Trace, AlignsDifferentClocks) {
   const std::string one =
       test::tacit_program() + " run --backend tcp --method parallel --steps 60 --trace 10..50 --out traced";
   const ProcessResult result =
-      tacit({"launch", "-n", "2", "--", "sh", "-c",
+      tacit({"launch", "--nproc-per-node", "2", "--no-python", "sh", "-c",
              "if [ $RANK = 1 ]; then exec " + other + one + "; else exec " + one + "; fi"});
   ASSERT_EQ(result.code, 0) << result.err;
   const json trace = json::parse(TempDirectory::read(tacit.directory().path() / "traced" / "trace.json"));

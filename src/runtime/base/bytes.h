@@ -31,15 +31,6 @@ void store_value(T value, std::span<std::byte> bytes, std::size_t offset) {
   std::memcpy(bytes.data() + offset, &value, sizeof value);
 }
 
-// Appends the values, and then the body.
-template <class... Values>
-void append_message(std::vector<std::byte>& out, std::span<const std::byte> body, const Values&... values) {
-  std::size_t at = out.size();
-  out.resize((at + ... + sizeof values) + body.size());
-  ((store_value(values, out, at), at += sizeof values), ...);
-  std::ranges::copy(body, out.data() + at);
-}
-
 // Remove and return the start of a message. Throw Error if it is too short.
 inline std::span<const std::byte> take_bytes(std::span<const std::byte>& message, std::size_t count) {
   if (message.size() < count) fail("a message is truncated");

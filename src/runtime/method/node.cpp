@@ -230,11 +230,6 @@ bool Node::touches_model() const {
   return rounds.applies_delayed || rounds.starts != RoundType::none || context_.method.schedule->wants_drift;
 }
 
-bool Node::reads_update() const {
-  return touches_model() || gradients_.is_global() || context_.config.push_sum ||
-         context_.method.correction != Correction::none;
-}
-
 void Node::open_round() {
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;

@@ -69,8 +69,6 @@ class Node {
   void count_weight_decay(std::span<const double> decays) { context_.weight_decay.add_step(lr(), decays); }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
-  // Returns whether the node needs the result of this step's update.
-  [[nodiscard]] bool reads_update() const;
   // Follows every begin_update(). Throws Error if the parameters are no longer finite.
   void end_update();
   // Applies a delayed round that is due, then opens the parameter rounds of this step.

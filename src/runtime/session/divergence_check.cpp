@@ -69,6 +69,8 @@ void DivergenceCheck::check_model() {
   std::string location;
   try {
     location = locate();
+    send();  // a barrier, so that no rank ends the run before the others have the location
+    receive();
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): a lost peer must not hide the difference
   }
   fail<ErrorKind::other>(
@@ -87,8 +89,6 @@ std::string DivergenceCheck::locate() {
   for (std::size_t tensor = 0; tensor < ranges.size(); ++tensor) {
     if (!are_all_equal(received(tensor))) tensors.push_back(context_.layout.tensors[tensor].name);
   }
-  send();  // a barrier, so that no rank ends the run before the others have the result
-  receive();
   if (tensors.empty()) return "";
   std::string location = fmt::format(" in tensor {}", tensors.front());
   if (tensors.size() > 1) location += fmt::format(" and {} more", tensors.size() - 1);

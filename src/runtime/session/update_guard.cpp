@@ -65,7 +65,7 @@ bool UpdateGuard::accepts(long step, const UpdateNorm& update) {
   if (++rejections_in_a_row_ == max_rejections_in_a_row) {
     fail(
         "{}: its last {} updates were all non-finite or outsized. Check its learning rate, data "
-        "and hardware. If such updates are intended, set guard=False",
+        "and hardware. A program with its own session can allow them with guard=False",
         names_[static_cast<std::size_t>(engine_.rank())], max_rejections_in_a_row);
   }
   warnings_.push_back(describe(own));

@@ -10,7 +10,7 @@ using Format = kernels::SparseFormat;
 inline constexpr std::size_t header_bytes = 3;
 inline constexpr double min_bits = 0.025;  // per element; sparser messages are worse than a longer period
 inline constexpr double max_bits = 4.5;    // per element; this budget selects the most precise format
-// Fitted to whole rounds of PyTorch sites; see `scripts/bench sites rounds`.
+// Fitted to whole rounds of a PyTorch script.
 inline constexpr CodecCost encode_cost{.vector_copies = 3.5, .message_copies = 125};
 inline constexpr CodecCost decode_cost{.message_copies = 25};
 inline constexpr CodecCost apply_cost{.vector_copies = 2};  // the second pass of a blocking lookahead round

@@ -90,6 +90,11 @@ JobSettings parse_job_settings(Args& args) {
   if (!settings.rendezvous.empty()) settings.identity.master = overrides.master;
   if (settings.min_ranks < 0)
     settings.min_ranks = settings.identity.size > 2 ? settings.identity.size / 2 + 1 : 0;
+  if (settings.min_ranks > 0 && variables("TACIT_LAUNCH") && variables("TACIT_MIN_RANKS") == "0")
+    fail(
+        "min_ranks has no effect, because the launcher stops all ranks after a failure; use `tacit launch "
+        "--min-ranks {}`",
+        settings.min_ranks);
   if (gateway) {
     const auto network = LocalNetwork::find(*gateway, settings.identity.rank);
     if (!network) fail("the launcher that has set TACIT_GATEWAY has exited; unset that variable");

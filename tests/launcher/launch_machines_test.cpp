@@ -1,0 +1,108 @@
+// Tests the launchers of several machines, on loopback.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <csignal>
+
+#include "paths.h"
+#include "process.h"
+
+namespace tacit::launch_machines_test {
+namespace {
+
+using testing::ElementsAre;
+using testing::HasSubstr;
+using testing::UnorderedElementsAre;
+
+// The first machine of a job.
+class First : public LauncherProcess {
+ public:
+  First(std::vector<std::string> flags, const std::string& script)
+      : LauncherProcess(on_loopback(std::move(flags)), script) {}
+
+  // Returns the environment of a machine that joins, from the printed command.
+  [[nodiscard]] Environment invitation() const {
+    const std::string name = "TACIT_INVITATION";
+    EXPECT_TRUE(has_written("Or pass --join")) << err();
+    const std::string rest = err().substr(err().find(name) + name.size() + 1);
+    return {{name, rest.substr(0, rest.find(' '))}};
+  }
+
+ private:
+  static std::vector<std::string> on_loopback(std::vector<std::string> flags) {
+    flags.insert(flags.end(), {"--master-addr", "127.0.0.1", "--master-port", std::to_string(free_port())});
+    return flags;
+  }
+};
+
+const std::string sleeps = "echo pid $$; exec sleep 300";
+
+TEST(LaunchMachines, NumbersTheRanksOfUnequalMachines) {
+  const std::string script =
+      "echo at $RANK/$WORLD_SIZE $LOCAL_RANK/$LOCAL_WORLD_SIZE $GROUP_RANK/$GROUP_WORLD_SIZE";
+  First first(ranks(2, {"--nnodes", "3"}), script);
+  LauncherProcess third({"--node_rank", "2"}, script, first.invitation());
+  LauncherProcess second({"--node-rank=1", "--nproc_per_node=1"}, script, first.invitation());
+  for (Process* machine : std::vector<Process*>{&first, &second, &third})
+    EXPECT_EQ(machine->code(), 0) << machine->err();
+  EXPECT_THAT(first.lines_after("at "), UnorderedElementsAre("0/5 0/2 0/3", "1/5 1/2 0/3"));
+  EXPECT_THAT(second.lines_after("at "), ElementsAre("2/5 0/1 1/3"));
+  EXPECT_THAT(third.lines_after("at "), UnorderedElementsAre("3/5 0/2 2/3", "4/5 1/2 2/3"));
+}
+
+TEST(LaunchMachines, RejectsOnlyTheMachineWithAContradictoryFlag) {
+  First first({"--nnodes", "2"}, "true");
+  LauncherProcess wrong({"--max-restarts", "3"}, "true", first.invitation());
+  EXPECT_EQ(wrong.code(), 2);
+  EXPECT_THAT(wrong.err(), HasSubstr("the first machine sets --max-restarts for the whole job, and has 0"));
+  LauncherProcess right({}, "true", first.invitation());
+  EXPECT_EQ(right.code(), 0) << right.err();
+  EXPECT_EQ(first.code(), 0) << first.err();
+}
+
+TEST(LaunchMachines, ReportsAFailedRankOnAllMachines) {
+  First first({"--nnodes", "2", "--grace", "0.1"}, sleeps);
+  LauncherProcess other({}, "exit 7", first.invitation());
+  EXPECT_EQ(other.code(), 7);
+  EXPECT_EQ(first.code(), 1);
+  EXPECT_THAT(first.err(), testing::ContainsRegex("rank 1 .* exited with code 7"));
+}
+
+TEST(LaunchMachines, EndWithTheFirstMachine) {
+  for (const int number : {SIGTERM, SIGKILL}) {
+    First first({"--nnodes", "2"}, sleeps);
+    LauncherProcess other({"--grace", "0.1"}, sleeps, first.invitation());
+    const pid_t rank = other.pids(1).at(0);
+    first.signal(number);
+    EXPECT_EQ(other.code(), 1) << other.err();
+    EXPECT_FALSE(alive(rank));
+  }
+}
+
+TEST(LaunchMachines, RestartWithTheReplacementOfALostMachine) {
+  const std::string script = "test $TORCHELASTIC_RESTART_COUNT = 1 && exit; " + sleeps;
+  First first({"--nnodes", "2", "--max-restarts", "1", "--grace", "0.1"}, script);
+  LauncherProcess lost({}, script, first.invitation());
+  ASSERT_EQ(lost.pids(1).size(), 1U);
+  lost.signal(SIGKILL);
+  ASSERT_TRUE(first.has_written("waiting for the other machines"));
+  LauncherProcess replacement({}, script, first.invitation());
+  EXPECT_EQ(replacement.code(), 0) << replacement.err();
+  EXPECT_EQ(first.code(), 0) << first.err();
+}
+
+TEST(LaunchMachines, ReplaceALostMachineWhileAnElasticJobTrains) {
+  const std::string script =
+      "exec " + test::tacit_program() + " run --method local --steps 1000000000 --log-every 3000 --out out";
+  First first({"--nnodes", "3", "--min-ranks", "2"}, script);
+  LauncherProcess lost({}, script, first.invitation());
+  LauncherProcess survivor({}, script, first.invitation());
+  ASSERT_TRUE(becomes_true([&] { return has_logged_metrics(first.directory.path()); })) << first.err();
+  lost.signal(SIGKILL);
+  ASSERT_TRUE(first.has_written("continuing with 2")) << first.err();
+  LauncherProcess replacement({}, script, first.invitation());
+  EXPECT_TRUE(first.has_written("has joined; continuing with 3")) << first.err() << replacement.err();
+}
+
+}  // namespace
+}  // namespace tacit::launch_machines_test

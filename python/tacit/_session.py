@@ -93,6 +93,7 @@ class Session:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
         self._ended = self._failed = False
+        self._warn: Callable[[str], None] = warn
         self._warnings_logged = 0
         self._output_dir = os.path.abspath(output_dir) if output_dir else None
         base, keys = _methods.resolve("auto" if method is None else method)
@@ -358,7 +359,7 @@ class Session:
         if library.tacit_warning_count(handle) > self._warnings_logged:
             for message in self.stats()["warnings"][self._warnings_logged :]:
                 self._warnings_logged += 1
-                warn(message)
+                self._warn(message)
         return result
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:

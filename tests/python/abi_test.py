@@ -30,8 +30,10 @@ def test_the_library_exports_exactly_the_declared_functions():
     assert {line.split()[-1] for line in symbols.splitlines()} == set(FUNCTIONS)
 
 
-def test_python_declares_the_arguments_of_all_functions():
+def test_python_declares_the_arguments_of_its_functions():
     for name, arguments in FUNCTIONS.items():
+        if name in ("tacit_set_network", "tacit_set_moment_callback"):  # Python does not call them
+            continue
         assert len(getattr(_native.library, name).argtypes or ()) == (
             arguments != "void"
         ) + arguments.count(","), name

@@ -39,7 +39,8 @@ def visit_average():
             train(model, optimizer, [step])
             if has_blocks:
                 with contextlib.suppress(KeyError), torch.inference_mode(), averaged_model():
-                    module.load_state_dict(make_model(seed=step, norm=True).state_dict())
+                    if rank() == 0:
+                        module[0].load_state_dict(make_model(seed=step)[0].state_dict())
                     raise KeyError
         finals.append(state_of(module))
     assert finals[0] == finals[1], "the blocks have changed the course of training"
@@ -49,8 +50,8 @@ def visit_average():
 def run_visits(machines, flags):
     """Return the ranks' own tensors by name, and their common average."""
     ranks = launch.attempt(visit_average, machines, flags)
-    assert not any("error" in one for one in ranks), [one.get("traceback") for one in ranks]
-    states, averages = zip(*(one["result"] for one in ranks))
+    results = launch.results_of(ranks)
+    states, averages = zip(*results)
     assert all(average == averages[0] for average in averages)
     assert states[0]["0.weight"] != states[-1]["0.weight"]
     own = {name: torch.tensor([state[name] for state in states]) for name in states[0]}
@@ -63,14 +64,17 @@ def run_visits(machines, flags):
 
 
 @pytest.mark.parametrize(
-    ("machines", "flags"),
-    [([4], {"method": "gossip", "ranks_per_site": 1}), ([2, 1], {"method": "local"})],
+    ("machines", "flags", "leaders"),
+    [
+        ([4], {"method": "gossip", "ranks_per_site": 1}, [0, 1, 2, 3]),
+        ([2, 1], {"method": "local"}, [0, 2]),
+    ],
     ids=["gossip", "unequal sites"],
 )
-def test_the_block_holds_the_mean_of_the_ranks_and_restores_their_own_models(machines, flags):
+def test_the_block_holds_the_mean_of_the_sites_and_restores_their_own(machines, flags, leaders):
     own, average = run_visits(machines, flags)
     for name in ("0.weight", "1.weight", "3.bias"):
-        torch.testing.assert_close(average[name], own[name].mean(0))
+        torch.testing.assert_close(average[name], own[name][leaders].mean(0))
 
 
 def test_with_auto_the_block_holds_the_shared_model_and_restores_the_ranks_own():
@@ -78,6 +82,12 @@ def test_with_auto_the_block_holds_the_shared_model_and_restores_the_ranks_own()
     initial = make_model(norm=True)[3].weight
     mean = own["3.weight"].mean(0)
     assert (average["3.weight"] - mean).norm() < 0.5 * (mean - initial).norm()
+
+
+def test_the_block_restores_the_weights_while_auto_averages_gradients():
+    for one in launch.attempt(visit_average, flags={"method": launch.planned({"bits": 0})}):
+        own, average = one["result"]
+        assert own["0.weight"] == average["0.weight"]
 
 
 def visit_large_model():
@@ -100,6 +110,26 @@ def visit_large_model():
 def test_with_auto_the_block_lacks_unsent_steps_but_has_loaded_weights():
     flags = {"method": launch.recipe("auto", schedule="every(1000)")}
     assert launch.run(visit_large_model, (2, 1), flags) == 3 * [[[1, 1], [7, 7]]]
+
+
+def visit_after_overflow():
+    model = DistributedDataParallel(Weights(torch.zeros(1)))
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    scaler = torch.amp.GradScaler("cpu")
+    for gradient in (1, torch.inf if rank() else 1, 1):
+        optimizer.zero_grad()
+        scaler.scale(model(torch.tensor(gradient))).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        with averaged_model():
+            pass
+    return values_of(model)
+
+
+@pytest.mark.parametrize("method", ["parallel", "auto"])
+def test_the_block_may_follow_a_step_that_all_sites_have_skipped(method):
+    flags = {"method": launch.planned({"bits": 0}) if method == "auto" else method}
+    assert launch.results_of(launch.attempt(visit_after_overflow, flags=flags)) == [[-2], [-2]]
 
 
 def misuse(case):

@@ -81,10 +81,11 @@ def random_collectives(count):
     return [random_collective(choices, *choices.choice(groups)) for _ in range(count)]
 
 
-def test_generated_collectives_give_the_results_of_gloo():
-    expected = launch.run_with_gloo(random_collectives, 5, count=200)
+@pytest.mark.parametrize("count", [80, pytest.param(300, marks=pytest.mark.full)])
+def test_generated_collectives_give_the_results_of_gloo(count):
+    expected = launch.run_with_gloo(random_collectives, 5, count=count)
     assert {name for name, _ in expected[0]} == set(OPERATIONS)
-    assert launch.run(random_collectives, (2, 1, 2), count=200) == expected
+    assert launch.run(random_collectives, (2, 1, 2), count=count) == expected
 
 
 def unusual_collectives():

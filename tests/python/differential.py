@@ -232,7 +232,8 @@ def compare(scenarios, directory):
     for fields, expected in zip(
         scenarios, torch.load(pathlib.Path(directory, str(dist.get_rank())))
     ):
-        print(fields, flush=True)  # shown after a failure
+        if dist.get_rank() == 0:
+            print({name: value for name, value in fields.items() if value}, flush=True)
         actual = run(fields, Side())
         errors.append(
             {name: float((actual[name] - expected[name]).abs().max()) for name in expected}

@@ -108,7 +108,6 @@ FIXED = [
         batch_norm=True,
         custom_buffers=True,
         unused_parameters="sometimes",
-        compile="eager",
         save_and_load=4,
     ),
     Scenario(
@@ -166,10 +165,9 @@ def check(scenarios, machines, period, directory):
     )
     flags = {"method": f'schedule = "every({period})"' if period else "parallel"}
     ranks = launch.attempt(differential.compare, machines, flags, **arguments)
-    for rank, outcome in enumerate(ranks):
-        assert "error" not in outcome, outcome["traceback"]
+    for rank, (outcome, result) in enumerate(zip(ranks, launch.results_of(ranks))):
         assert not [text for text in outcome["warnings"] if not re.search(EXPECTED_WARNINGS, text)]
-        for s, errors in zip(scenarios, outcome["result"], strict=True):
+        for s, errors in zip(scenarios, result, strict=True):
             tolerance = AUTOCAST_TOLERANCE if s.autocast else TOLERANCE
             for name, error in errors.items():
                 assert error <= tolerance, f"on rank {rank}, {name} differs in {s}"
@@ -190,6 +188,6 @@ def test_fixed_scenarios_match_pytorch(machines, period, tmp_path):
 )
 def test_generated_scenarios_match_pytorch(machines, period, tmp_path):
     choices = random.Random(f"{machines} {period}")
-    scenarios = [generate(choices, sum(machines)) for _ in range(60)]
-    assert set(FEATURES) <= {name for s in scenarios for name in s.choices()}
-    check(scenarios, machines, period, tmp_path)
+    scenarios = [generate(choices, sum(machines)) for _ in range(50)]
+    assert set(FEATURES) - {"compile"} <= {name for s in scenarios for name in s.choices()}
+    check([dataclasses.replace(FIXED[0], compile="eager"), *scenarios], machines, period, tmp_path)

@@ -37,7 +37,7 @@ def store_request(key):
         return struct.pack("=Q", len(text)) + text.encode()
 
     validate = struct.pack("=BI", 0, 0x3C85F7CE)
-    return validate + b"\x01" + sized(key) + sized("written") + b"\x03" + sized("secret")
+    return validate + b"\x01" + sized(f"/{key}") + sized("written") + b"\x03" + sized("/secret")
 
 
 def ask(address, request, size):

@@ -131,7 +131,7 @@ def compare_with_host(expected_name):
         tolerance = max(1e-5, torch.finfo(expected.dtype).eps)
         torch.testing.assert_close(actual, expected, rtol=tolerance, atol=1e-5)
     with selftest.process_group(CPU):
-        assert selftest.matches_host("sparse(density=0.1)", 3001, CPU)
+        assert selftest.matches_host(Format(10), 3001, CPU)
 
 
 def choose_among_broken_kernels():
@@ -157,17 +157,17 @@ def test_tensor_operations_encode_and_decode_bitwise_as_the_host_does():
     compare_with_host("tensor operations")
 
 
-@pytest.mark.parametrize("density, bits", [(0.01, 2), (1, 4)])
-def test_device_rounds_equal_host_rounds(density, bits):
+@pytest.mark.parametrize("layout", [Format(100), Format(1, 7)], ids=str)
+def test_device_rounds_equal_host_rounds(layout):
     with selftest.process_group(CPU):
         for size in (1, 7, 65_539):
-            assert selftest.matches_host(f"sparse(density={density}, bits={bits})", size, CPU), size
+            assert selftest.matches_host(layout, size, CPU), size
 
 
 def test_the_comparison_detects_a_wrong_decoder(monkeypatch):
     monkeypatch.setattr("tacit.torch._device._kernels.TensorKernels.add", lambda *_: None)
     with selftest.process_group(CPU):
-        assert not selftest.matches_host("sparse", 1000, CPU)
+        assert not selftest.matches_host(Format(100), 1000, CPU)
 
 
 @pytest.mark.full

@@ -43,9 +43,14 @@ def attempt(function, machines=(1, 1), flags=None, device="cpu", **arguments):
 def run(function, machines=(1, 1), flags=None, **arguments):
     """Like `attempt`, but expect neither errors nor warnings, and return the results."""
     ranks = attempt(function, machines, flags, **arguments)
-    assert not any("error" in rank or rank["warnings"] for rank in ranks), "\n".join(
-        f"{rank.get('traceback')} {rank['warnings']}" for rank in ranks
-    )
+    assert not any(rank["warnings"] for rank in ranks), [rank["warnings"] for rank in ranks]
+    return results_of(ranks)
+
+
+def results_of(ranks):
+    """Return the results of `attempt`, which may have warnings but no errors."""
+    tracebacks = [rank["traceback"] for rank in ranks if "error" in rank]
+    assert not tracebacks, "\n".join(tracebacks)
     return [rank["result"] for rank in ranks]
 
 

@@ -38,7 +38,7 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
     with Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, "--mbit=2", *script) as first:
         secret, _, address = first.invitation().partition("@")
         with Machine(tmp_path / "c", *LAUNCH, f"--join={64 * '1'}@{address}", *script) as stranger:
-            assert "has refused this machine" in stranger.finish(1)
+            assert "has refused this machine" in stranger.finish(2)
         (tmp_path / "invitation").write_text(first.invitation())
         with Machine(tmp_path / "b", *LAUNCH, "--join", "../invitation", *script) as second:
             first.wait_for("epoch 0")
@@ -335,7 +335,7 @@ def describe_site():
 )
 def test_ddp_spans_the_ranks_of_a_site(machines, ranks_per_site, sites):
     flags = {"method": 'schedule = "every(4)"', "ranks_per_site": ranks_per_site or []}
-    results = [one["result"] for one in launch.attempt(describe_site, machines, flags)]
+    results = launch.results_of(launch.attempt(describe_site, machines, flags))
     for members, values, is_intercepted in results:
         assert [rank for rank, other in enumerate(results) if other[1] == values] == members
         assert is_intercepted == (len(sites) > 1)
@@ -347,13 +347,13 @@ def test_a_site_cannot_span_parts_of_machines():
         launch.attempt(describe_site, [3, 1], {"ranks_per_site": 2})
 
 
-def run_under_torchrun(options):
-    """Set the variables of two machines with two ranks each."""
+def run_under_torchrun(options, ranks_per_machine):
+    """Set the variables of one torchrun for each machine."""
     os.environ.update(
-        LOCAL_RANK=str(rank() % 2),
-        LOCAL_WORLD_SIZE="2",
-        GROUP_RANK=str(rank() // 2),
-        GROUP_WORLD_SIZE="2",
+        LOCAL_RANK=str(rank() % ranks_per_machine),
+        LOCAL_WORLD_SIZE=str(ranks_per_machine),
+        GROUP_RANK=str(rank() // ranks_per_machine),
+        GROUP_WORLD_SIZE=str(int(os.environ["WORLD_SIZE"]) // ranks_per_machine),
         TACIT_PORT=os.environ["MASTER_PORT"],
     )
     return launch.run_rank(job.name_of(describe_site), options=options)
@@ -361,13 +361,17 @@ def run_under_torchrun(options):
 
 def test_the_ranks_of_torchrun_need_no_other_launcher():
     options = {"method": 'schedule = "every(3)"', "ranks_per_site": 1}
-    results = [one["result"] for one in job.run(run_under_torchrun, 4, options=options)]
+    results = launch.results_of(
+        job.run(run_under_torchrun, 4, options=options, ranks_per_machine=2)
+    )
     assert results == [[[rank], results[0][1], True] for rank in range(4)]
 
 
 @pytest.mark.parametrize(("value", "message"), [(3, "does not divide"), (-1, "must be positive")])
 def test_the_ranks_of_torchrun_reject_invalid_ranks_per_site(value, message):
-    for outcome in job.run(run_under_torchrun, 4, options={"ranks_per_site": value})[::2]:
+    for outcome in job.run(
+        run_under_torchrun, options={"ranks_per_site": value}, ranks_per_machine=1
+    ):
         assert message in outcome["error"]
 
 

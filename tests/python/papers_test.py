@@ -142,9 +142,7 @@ def run_workers(function, method, steps, **arguments):
     """Return the first worker's result. Each is a site."""
     recipe = launch.recipe(method, **METHODS[method][1])
     flags = {"method": recipe, "steps": steps, "ranks_per_site": 1}
-    first, *_ = launch.attempt(function, [WORKERS], flags, **arguments)
-    assert "error" not in first, first["traceback"]
-    return first["result"]
+    return launch.results_of(launch.attempt(function, [WORKERS], flags, **arguments))[0]
 
 
 def train_resnet(seed):

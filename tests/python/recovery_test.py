@@ -46,9 +46,9 @@ def corrupt_second_site():
 @pytest.mark.parametrize("method", METHODS)
 def test_a_corrupt_site_is_named_and_restored(method):
     ranks = launch.attempt(corrupt_second_site, (1, 2), flags_of(method))
-    assert not any("error" in one for one in ranks), [one.get("traceback") for one in ranks]
-    assert all(one["result"] == ranks[0]["result"] for one in ranks)
-    for loss, values in ranks[0]["result"]:
+    results = launch.results_of(ranks)
+    assert all(result == results[0] for result in results)
+    for loss, values in results[0]:
         assert loss < 0.6
         assert max(map(abs, values)) < 20
     for one in ranks[:2]:

@@ -18,7 +18,7 @@ CONVERGED_LOSS = math.log(10) / 4  # a quarter of the initial one
 def run_sites(function, plans, **arguments):
     """Return the results of sites that have overlapped rounds in every step."""
     flags = {"method": launch.planned(*plans), "ranks_per_site": 1}
-    return [one["result"] for one in launch.attempt(function, [SITES], flags, **arguments)]
+    return launch.results_of(launch.attempt(function, [SITES], flags, **arguments))
 
 
 class Lion(torch.optim.Optimizer):

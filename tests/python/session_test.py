@@ -4,6 +4,7 @@ import os
 import pathlib
 import re
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -46,8 +47,8 @@ def changing_plans():
 class Vector:
     """Trains a vector that is divided into tensors."""
 
-    def __init__(self, method, sizes=(SIZE,), dtype="float32", **settings):
-        self.weights = torch.linspace(-1, 1, sum(sizes), dtype=getattr(torch, dtype))
+    def __init__(self, method, sizes=(SIZE,), dtype="float32", scale=1, **settings):
+        self.weights = torch.linspace(-scale, scale, sum(sizes), dtype=getattr(torch, dtype))
         self.gradient = torch.zeros_like(self.weights)
         self.session = tacit.Session(method, **{"batch_size": 1, **settings})
         self.session.bind(tacit.Role.PARAMETERS, self.weights.split(list(sizes)))
@@ -237,20 +238,19 @@ def test_the_residuals_of_another_ranks_state_are_reset():
 def scatter_constant_gradients(method):
     """Return the weights after 30 steps that the codec represents exactly, 10 of them undone."""
     signs = torch.tensor([1.0, -1.0, -1.0]).repeat(1000)
-    run = Vector(method, (len(signs),))
-    before = run.weights.clone()
+    run = Vector(method, (len(signs),), scale=0)
     gradient = 4 * (rank() + 1) * signs
     run.push(5, gradient).session.save(path := f"state-{rank()}")
     run.push(10, gradient).session.load(path)
     run.push(15, gradient).end()
-    return ((run.weights - before) * signs).tolist()
+    return (run.weights * signs).unique().tolist()
 
 
 def test_a_reduce_scatter_applies_each_update_once():
     ternary = {"to": 2, "bits": 3, "scatters": True}
     method = launch.planned(*(ternary | {"step": n, "overlaps": n != 10} for n in (0, 10, 16)))
     first, second, third = job.run(scatter_constant_gradients, 3, method=method)
-    assert first == second == third == pytest.approx(3000 * [-20], abs=1e-3)
+    assert first == second == third == [-20]
 
 
 def corrupt_during_a_delay():
@@ -268,8 +268,7 @@ def test_the_guard_rejects_an_update_that_is_corrupt_in_its_last_chunk():
 
 
 def average_a_large_model(method):
-    run = Vector(method, (70_000_001,), guard=False)
-    run.weights.zero_()
+    run = Vector(method, (70_000_001,), scale=0, guard=False)
     run.push(2, -8 * (rank() + 1))
     return [value.item() for value in run.weights.aminmax()], run.end()
 
@@ -356,6 +355,30 @@ def test_a_rank_can_leave():
     assert left is None
     assert first[:2] == last[:2] == [2, first[1]]
     assert " left; continuing with 2" in " ".join(first[2])
+
+
+MPI_SCRIPT = """
+import array, sys, tacit
+weights = array.array("f", [0])
+session = tacit.Session(tacit.LocalSGD(period=2), backend=sys.argv[1] or None)
+session.bind(tacit.Role.PARAMETERS, [weights])
+session.start()
+for _ in range(4):
+    session.begin_step(0.1)
+    weights[0] += 1 + session.rank
+    session.end_step()
+session.end()
+assert (session.size, weights[0]) == (2, 6)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not shutil.which("mpirun"), reason="needs MPI")
+@pytest.mark.parametrize("backend", ["", pytest.param("mpi", marks=pytest.mark.mpi)])
+def test_a_session_runs_under_mpirun(backend, tmp_path):
+    mpirun = ["mpirun", "--allow-run-as-root", "--oversubscribe", "-n", "2"]
+    script = [sys.executable, "-B", "-c", MPI_SCRIPT, backend]
+    subprocess.run([*mpirun, *script], cwd=tmp_path, check=True, timeout=job.TIMEOUT_S)
 
 
 EXITING_SCRIPT = """

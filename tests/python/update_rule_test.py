@@ -54,8 +54,8 @@ def train(optimizer_name, steps, disagrees=False):
 def train_sites(method, machines, **arguments):
     """Return the result of each site's first rank."""
     ranks = launch.attempt(train, machines, {"method": method}, **arguments)
-    assert not any("error" in one for one in ranks), [one.get("traceback") for one in ranks]
-    return [ranks[sum(machines[:index])]["result"] for index in range(len(machines))]
+    results = launch.results_of(ranks)
+    return [results[sum(machines[:index])] for index in range(len(machines))]
 
 
 def sparse(rows, group_size):

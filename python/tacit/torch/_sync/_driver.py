@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import torch
 
-from ..._errors import Error, PeerLostError, TimeoutError
+from ..._errors import Error, PeerLostError, TimeoutError, warn
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import Session
 from .._device._stopwatch import Stopwatch
@@ -59,6 +59,7 @@ class Driver:
             embeddings=replica.embeddings,
             threads=min(torch.get_num_threads(), _MAX_THREADS),
         )
+        self.session._warn = lambda message: warn(_in_terms_of_sites(message))
         self.precedes_optimizer = MethodFlag.GRADIENTS in method
         self._looks_ahead = MethodFlag.LOOKAHEAD in method
         self._replica = replica
@@ -105,19 +106,23 @@ class Driver:
             self._replica.masters.reset_optimizer()
 
     @contextlib.contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Replace the weights with their average over the sites for the duration of a block."""
+    def averaged(self, were_loaded: bool) -> Iterator[None]:
+        """Replace the weights with their average over the sites for the duration of a block.
+
+        If they `were_loaded`, the shared model is out of date. While `auto` averages gradients, it
+        is not in use. In both cases, the sites have the same weights already.
+        """
         if not self._looks_ahead:
             self._lead(self.session.average_model)
             try:
                 yield
             finally:
                 self._lead(self.session.restore_model)
-        elif self.precedes_optimizer:  # `auto` still averages gradients, so the weights are equal
+            return
+        with self._model.preserved():
+            if not (were_loaded or self.precedes_optimizer):
+                self._model.load_shared()
             yield
-        else:
-            with self._model.shared():
-                yield
 
     def close(self) -> None:
         """Disconnect. Any rank may call this alone."""
@@ -147,7 +152,10 @@ class Driver:
                 raise error.__cause__ from None
             if isinstance(error, PeerLostError):
                 self._collectives.network.await_cause()
-            raise type(error)(_in_terms_of_sites(error)) from error.__cause__
+            message = _in_terms_of_sites(str(error))
+            if isinstance(error, TimeoutError):
+                message += ". The limit is the timeout of DDP's process group"
+            raise type(error)(message) from error.__cause__
         finally:
             self._collectives.waited_s += max(0, self._model.idle_clock() - begin_s)
             self._waited_s = self._collectives.waited_s
@@ -185,9 +193,6 @@ class Driver:
         self._collectives.check()
 
 
-def _in_terms_of_sites(error: Error) -> str:
-    """Reword an error of the session, whose ranks are the sites."""
-    message = re.sub(r"\brank(s? \d)", r"site\1", str(error))
-    if isinstance(error, TimeoutError):
-        message += ". The limit is the timeout of DDP's process group"
-    return message
+def _in_terms_of_sites(message: str) -> str:
+    """Reword an error or a warning of the session, whose ranks are the sites."""
+    return re.sub(r"\brank(s? \d)", r"site\1", message)

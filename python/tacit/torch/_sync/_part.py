@@ -3,7 +3,7 @@
 import contextlib
 import enum
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import torch
 
@@ -125,13 +125,19 @@ class Part:
             raise ConfigError(UNSEEN_BACKWARD)
         self._trained = self._fingerprint()
 
-    def averaged(self) -> contextlib.AbstractContextManager[None]:
-        """Return a block in which the parameters are the average over the sites."""
-        if self.stage != Stage.IDLE:
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Replace the parameters with their average over the sites for the duration of a block."""
+        if self.stage == Stage.AVERAGED:  # all sites may have skipped the step, as after an overflow
+            self._driver.after_step()
+        elif self.stage != Stage.IDLE:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")
-        if MethodFlag.LOOKAHEAD in self._method and self.was_replaced():
-            return contextlib.nullcontext()  # the shared model is older than the loaded weights
-        return self._driver.averaged()
+        load = self._load
+        try:
+            with self._driver.averaged(self.was_replaced()):
+                yield
+        finally:
+            self._load = load  # the end of the block has undone its loads
 
     def finish(self) -> float:
         """Return how far the sites' final weights are apart, as `compare_final_weights` does."""

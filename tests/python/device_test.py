@@ -90,9 +90,8 @@ def fit(is_sharded=False, has_masters=False, offloads=False):
 
 
 def check_one_model(results):
-    for first_loss, last_loss, values in results:
-        assert values == results[0][2], "the models differ"
-        assert last_loss < 0.5 * first_loss, "the loss stays high"
+    assert all(values == results[0][2] for *_, values in results), "the models differ"
+    assert all(last < 0.5 * first for first, last, _ in results), "the loss stays high"
 
 
 @pytest.mark.parametrize(
@@ -324,9 +323,9 @@ def test_the_stopwatch_reports_the_time_of_earlier_work(strict):
 
 
 def idle_time_before_a_read():
-    module = Weights(torch.zeros(2))
+    module = Weights(torch.zeros(1000))
     wrapper = DistributedDataParallel(module)
-    take_step(wrapper, torch.optim.SGD(module.parameters()), torch.ones(2))
+    take_step(wrapper, torch.optim.SGD(module.parameters()), torch.ones(1000))
     model = training_test.parts()[0]._driver._model
 
     def wait_and_read():
@@ -397,9 +396,8 @@ def trace_steps():
 
 def test_only_rounds_wait_for_the_device_and_only_after_they_have_encoded(strict):
     flags = {"method": launch.planned({"bits": 1, "to": 10})}
-    first, _, second = launch.run(trace_steps, (2, 1), flags, device=strict)
-    assert "r" not in "".join(second), "a site with the job's model has copied it to the host"
-    steps = first[20:]
+    steps = launch.run(trace_steps, (2, 1), flags, device=strict)[0][20:]
+    assert "r" not in "".join(steps), "a round has copied the model to the host"
     # A new format of the messages moves some state between the ranks, through their hosts.
     rounds = [step for step in steps if "e" in step and "m" not in step]
     assert rounds

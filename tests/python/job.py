@@ -117,6 +117,7 @@ def forked_python():
         listener.listen()
         process = subprocess.Popen(
             [sys.executable, "-B", __file__, "serve", str(listener.fileno())],
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             pass_fds=[listener.fileno()],
         )
@@ -145,6 +146,7 @@ def serve(listener):
     gc.freeze()  # shortens the ranks' garbage collections
     print("ready", flush=True)
 
+    exit_with_peer(sys.stdin)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
         connection, _ = listener.accept()
@@ -168,9 +170,7 @@ def run_worker(connection):
     # With more ranks than cores, Gloo's I/O thread would preempt the thread whose lock it then
     # spins on.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    fcntl.fcntl(connection, fcntl.F_SETOWN, os.getpid())
-    # SIGIO terminates this process when the proxy exits.
-    fcntl.fcntl(connection, fcntl.F_SETFL, os.O_ASYNC)
+    exit_with_peer(connection)
     try:
         files = pathlib.Path(os.environ["TACIT_TEST_FILES"])
         result = call(*json.loads((files / "call").read_text()))
@@ -182,6 +182,12 @@ def run_worker(connection):
     finally:
         sys.stderr.flush()
         os._exit(0)  # the threads of PyTorch's hooks would abort a normal exit
+
+
+def exit_with_peer(stream):
+    """Let SIGIO terminate this process when the other end of a silent stream closes."""
+    fcntl.fcntl(stream, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(stream, fcntl.F_SETFL, os.O_ASYNC)
 
 
 def run_proxy(path):

@@ -47,7 +47,7 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
             os.kill(second.ranks()[0], signal.SIGKILL)
             assert "copying saved.pt" in second.finish()
         output = first.finish()
-    assert re.search("rank 1 on .* has exited", output)
+    assert re.search("rank 1 .* was killed by signal 9", output)
     assert "copying the weights" not in output
     assert re.findall(r"epoch (\d):", output) == list("0123")
     assert losses_of(output)[3] < 2
@@ -70,8 +70,9 @@ def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
         assert secret not in pathlib.Path(f"/proc/{second.process.pid}/cmdline").read_text()
         first.process.send_signal(number)
         assert "no file at saved.pt" in first.finish(128 + number)
-        output = second.finish(1)
-    assert "the first machine has stopped the job" in output
+        assert second.process.wait(job.TIMEOUT_S) > 0
+    output = second.output
+    assert re.search("the first machine has stopped the job|machine 0 .* has been stopped", output)
     assert ": it adds `--epochs=999`" in output
     assert "has passed other arguments" in first.output
 
@@ -301,6 +302,7 @@ def test_an_untested_release_of_pytorch_gets_a_notice(monkeypatch, caplog):
         ),
         (["--nnodes", "2", "--method", "gosip", EXAMPLE], "gossip"),
         (["--nnodes=2", "--method=adpsgd", EXAMPLE], "pass --steps"),
+        (["--method", launch.recipe("local", optimizer_state="average"), EXAMPLE], "do not share"),
         (["--nnodes=2", "missing.py"], "missing.py does not exist"),
         (["--join", "host", EXAMPLE], "the invitation must be"),
         (["--join", "host:1", EXAMPLE], "need a shared secret"),

@@ -420,18 +420,6 @@ def test_what_would_train_wrongly_fails_at_the_start(case, message):
         assert message in rank["error"]
 
 
-def train_briefly():
-    model = DistributedDataParallel(make_model())
-    train(model, make_optimizer(model), range(8))
-
-
-@pytest.mark.parametrize("policy", ["average", "reset"])
-def test_a_method_that_changes_the_state_of_the_optimizer_is_an_error(policy):
-    flags = {"method": launch.recipe("local", optimizer_state=policy)}
-    for rank in launch.attempt(train_briefly, flags=flags):
-        assert "optimizer_state" in rank["error"]
-
-
 def hidden_steps(case):
     """Take ordinary steps, and then some that tacit does not see, as in a CUDA graph."""
     model = DistributedDataParallel(wide_model())

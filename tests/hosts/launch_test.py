@@ -46,10 +46,9 @@ class Launch(cluster.HostsTestCase):
         self.assertLessEqual(set(cluster.threads_output(3)), set(printed))
 
     def test_continues_until_the_quorum_is_lost_and_leaves_no_process(self):
-        before = cluster.bytes_sent(3)
         run = ["tacit", "run", "--method", "gossip", *cluster.ENDLESS]
         first, second, third = self.launch(["--min-ranks=2"], *run)
-        self.wait_until(lambda: cluster.bytes_sent(3) > before + 200_000, [first, second, third])
+        self.wait_until(lambda: " loss " in first.output(), [first, second, third])
         pids = cluster.rank_pids(first.output())
 
         os.kill(pids[1], signal.SIGKILL)

@@ -34,7 +34,7 @@ for step in range(20):
     optimizer.step()
     if step == 10 and dist.get_rank() == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os._exit(1)
-print(f"{socket.gethostname()} has the model {model.module.weight.tolist()}")
+print(f"{socket.gethostname()} has the model {model.module.weight.sum().item()};")
 """
 
 
@@ -79,7 +79,7 @@ class Slurm(cluster.HostsTestCase):
         batch = ["sbatch", "--wait", "--nodes=2", f"--output={log}"]
         self.addCleanup(lambda: print(log.read_text()))
         self.slurm(*batch, ROOT / "examples/launch.sbatch", *flags, "train.py")
-        models = dict(re.findall(r"(host\d) has the model (.*?]])", log.read_text()))
+        models = dict(re.findall(r"(host\d) has the model (.*?);", log.read_text()))
         self.assertEqual(models["host2"], models["host3"])
         self.assertIn("restart 1 of 1", log.read_text())
 

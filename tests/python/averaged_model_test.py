@@ -26,6 +26,7 @@ def visit_average():
         train(model, optimizer, range(5))
         if has_blocks:
             own = state_of(module)
+            _moving_average = copy.deepcopy(model) if rank() == 0 else None
             with averaged_model():
                 with averaged_model():
                     average = state_of(module)

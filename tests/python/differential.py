@@ -68,6 +68,7 @@ class LocalSGD(Side):
         firsts = itertools.accumulate(machines, initial=0)
         sites = [list(range(*bounds)) for bounds in itertools.pairwise(firsts)]
         self.group, _ = dist.new_subgroups_by_enumeration(sites)
+        self.site_count = len(sites)
         self.period = period
         self.steps = {}  # by parameter
 
@@ -85,19 +86,18 @@ class LocalSGD(Side):
         for parameter in self.steps:
             self.steps[parameter] += 1
             if self.steps[parameter] % self.period == 0:
-                average(parameter)
+                weighted_sum(parameter, 1 / dist.get_world_size())
 
     @contextlib.contextmanager
     def averaged(self):
-        """Do not restore the ranks' own parameters, because the script then drops its model."""
+        """Take the mean of the sites. The script then drops its model, so nothing is restored."""
         for parameter in self.steps:
-            average(parameter)
+            weighted_sum(parameter, 1 / (self.site_count * self.group.size()))
         yield
 
 
-def average(parameter):
-    dist.all_reduce(parameter.data)
-    parameter.data /= dist.get_world_size()
+def weighted_sum(parameter, weight):
+    dist.all_reduce(parameter.data.mul_(weight))
 
 
 def make_optimizer(s, model):

@@ -33,9 +33,33 @@ def losses_of(output):
     return {int(n): float(loss) for n, loss in re.findall(r"epoch (\d+): test loss (\S+)", output)}
 
 
+PAUSING_EXAMPLE = f"""
+import builtins, os, runpy, time
+
+def print_and_pause(line, print=print, **_):
+    print(line, flush=True)
+    while os.path.exists("../hold " + line.partition(":")[0]):
+        time.sleep(0.02)
+
+builtins.print = print_and_pause
+runpy.run_path({str(EXAMPLE)!r}, run_name="__main__")
+"""
+
+
+def pausing_example(directory, epochs, *pauses):
+    """Return the example's command, and files that make it wait after these epochs."""
+    (directory / "train.py").write_text(PAUSING_EXAMPLE)
+    holds = [directory / f"hold epoch {epoch}" for epoch in pauses]
+    for hold in holds:
+        hold.touch()
+    arguments = ["--checkpoint=saved.pt", "--samples=3200", f"--epochs={epochs}"]
+    return [directory / "train.py", *arguments], holds
+
+
 def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
-    script = [EXAMPLE, "--checkpoint=saved.pt", "--samples=3200", "--epochs=4"]
-    with Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, "--mbit=2", *script) as first:
+    script, (hold,) = pausing_example(tmp_path, 4, 0)
+    method = "--method=" + launch.planned({"bits": 1})
+    with Machine(tmp_path / "a", *LAUNCH, *local_job(), *RESTARTS, method, *script) as first:
         secret, _, address = first.invitation().partition("@")
         with Machine(tmp_path / "c", *LAUNCH, f"--join={64 * '1'}@{address}", *script) as stranger:
             assert "has refused this machine" in stranger.finish(2)
@@ -45,9 +69,10 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
             for pid in (first.process.pid, second.process.pid, *first.ranks(), *second.ranks()):
                 assert secret not in pathlib.Path(f"/proc/{pid}/cmdline").read_text()
             os.kill(second.ranks()[0], signal.SIGKILL)
+            hold.unlink()
             assert "copying saved.pt" in second.finish()
         output = first.finish()
-    assert re.search("rank 1 .* was killed by signal 9", output)
+    assert re.search("rank 1 .*(has died|was killed by signal 9)", output)
     assert "copying the weights" not in output
     assert re.findall(r"epoch (\d):", output) == list("0123")
     assert losses_of(output)[3] < 2
@@ -452,10 +477,10 @@ def train_behind_firewalls(directory):
     import firewalls
 
     def start(host, *options):
-        script = [EXAMPLE, "--checkpoint=saved.pt", "--samples=3200", "--epochs=5"]
         command = ["on-host", host, *LAUNCH, *options, *script]
         return stack.enter_context(Machine(directory / str(host), *command))
 
+    script, holds = pausing_example(directory, 5, 0, 2)
     for host in (2, 3):
         firewalls.refuse_inbound(host)
     with contextlib.ExitStack() as stack:
@@ -466,20 +491,29 @@ def train_behind_firewalls(directory):
         listeners = re.findall(r"LISTEN +\d+ +\d+ +(\S+)", firewalls.run(1, "ss", "-ltn"))
         assert [one for one in listeners if not one.startswith("127.")] == ["*:29600"]
         subprocess.run(["link", "2", "down"], check=True)
+        holds[0].unlink()
         time.sleep(30)
         subprocess.run(["link", "2", "up"], check=True)
         first.wait_for("epoch 2")
         assert first.output.count("this is site 0 of 3, with 2 of the job's 6 ranks") == 1
         third.kill()
+        holds[1].unlink()
         third = start(3, "--join", first.invitation())
         assert all("copying saved.pt" in one.finish() for one in (second, third))
         output = first.finish()
-    assert "forwards the traffic between host2, host3" in output
+    assert "forwards the traffic between host2 and host3" in output
     assert re.findall(r"epoch (\d):", output) == list("01234")
     assert losses_of(output)[4] < 2
     assert ports == {29600}
     assert len(data) > 1e6
-    for text in (first.invitation()[:64], "saved.pt", "optimizer", "default_pg", "host2", '"meet"'):
+    for text in (
+        first.invitation()[:64],
+        "saved.pt",
+        "optimizer",
+        "default_pg",
+        "host2",
+        "the start",
+    ):
         assert text.encode() not in data
 
 

@@ -21,8 +21,9 @@ def averaged_model() -> Iterator[None]:
     Without tacit's launcher, it does nothing.
 
     With `auto` and other methods that keep a shared model, the block holds that model, which costs
-    no transfer of the weights and lacks the round in flight. Other methods all-reduce the model.
-    The running statistics of normalization layers are averaged too.
+    no transfer of the weights and lacks the round in flight. Other methods all-reduce the model,
+    with the same weight for each site. The running statistics of normalization layers are averaged
+    too.
 
     Raises:
         ConfigError: The block begins between a backward pass and its step, or trains.

@@ -244,7 +244,9 @@ class Training:
         with contextlib.ExitStack() as stack:
             for part in self._parts:
                 stack.enter_context(part.averaged())
-            stack.enter_context(averaged_statistics(self.collectives, list(self._models)))
+            # The ranks may differ in their other models, such as copies and uncollected ones.
+            trained = [part.replica.module for part in self._parts]
+            stack.enter_context(averaged_statistics(self.collectives, trained))
             self._is_averaged = True
             try:
                 yield

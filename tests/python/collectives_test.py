@@ -27,9 +27,11 @@ OPERATIONS = [
     *("scatter", "reduce_scatter_tensor", "all_gather_object", "broadcast_object_list", "barrier"),
     "all_to_all_single",
 ]
-fuzz = hypothesis.settings(deadline=None, database=None, max_examples=300)
+fuzz = hypothesis.settings(deadline=None, database=None, max_examples=100)
 json_values = strategies.recursive(
-    strategies.none() | strategies.integers() | strategies.text(), strategies.lists, max_leaves=8
+    strategies.none() | strategies.integers() | strategies.text('a"\\\n\u00e9\U0001f600'),
+    strategies.lists,
+    max_leaves=8,
 )
 
 

@@ -142,7 +142,7 @@ def fit_with_defect(defect):
     ("defect", "machines", "message"),
     [
         ("cpu tensor", (2, 1), "No backend type associated with device type cpu"),
-        ("missing wait", (1, 1), "models differ"),
+        ("missing wait", (1, 1), "the loss stays high"),
         ("wrong device", (1, 1), "uses strict:0"),
     ],
     ids=["cpu tensor", "missing wait", "wrong device"],

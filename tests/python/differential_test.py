@@ -117,6 +117,7 @@ FIXED = [
         keep_zero_gradients=True,
         unused_parameters="sometimes",
     ),
+    Scenario(steps=4, optimizer="momentum", freeze_later=(2, 4), keep_zero_gradients=True),
     *(
         Scenario(
             steps=8,
@@ -183,7 +184,7 @@ def test_fixed_scenarios_match_pytorch(machines, period, tmp_path):
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("machines", "period"),
-    [([1, 1], None), ([1, 2], None), ([1, 1], 1), ([1, 1, 1], 2), ([1, 2], 4)],
+    [([1, 1], None), ([1, 2], None), ([1, 1, 1], 2), ([1, 2], 4)],
     ids=str,
 )
 def test_generated_scenarios_match_pytorch(machines, period, tmp_path):

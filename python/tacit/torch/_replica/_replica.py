@@ -115,17 +115,6 @@ class Replica:
         ):
             parameter.grad = None
 
-    def drop_unused_gradients(self, unused: list[bool]) -> None:
-        """Skip frozen parameters and those that no site has used.
-
-        Even zeros would apply momentum and weight decay.
-        """
-        self.drop_gradients(
-            p
-            for p, is_unused in zip(self.parameters.values(), unused)
-            if is_unused or not p.requires_grad
-        )
-
     def row_moments(self, names: Iterable[str]) -> torch.Tensor:
         """Return this rank's part of the second moments of some parameters' rows, or zeros."""
         weights, sums = self.weights(), []

@@ -1,6 +1,7 @@
 """Runs a session's rounds in the script's optimizer steps, on its training thread."""
 
 import contextlib
+import itertools
 import math
 import re
 from collections.abc import Callable, Iterator
@@ -85,12 +86,14 @@ class Driver:
         parameters = self._replica.parameters.values()
         is_valid = any(p.grad is not None for p in parameters) and not math.isinf(loss)
         missing = [p for p in parameters if p.grad is None or not is_valid]
+        frozen = [p for p in parameters if p.grad is None and not p.requires_grad]
         flags = self._lead(lambda: self._begin_step(is_valid))
         self._stopwatch.start()
         if flags is None:
             self._replica.drop_gradients()
         elif StepFlag.NEW_GRADIENTS in flags:
-            self._drop_unused_gradients()
+            # Even zeros would apply momentum and weight decay.
+            self._replica.drop_gradients([*frozen, *self._find_unused()])
         else:
             self._replica.drop_gradients(missing)
         return flags
@@ -128,13 +131,13 @@ class Driver:
         """Disconnect. Any rank may call this alone."""
         self.session.close()
 
-    def _drop_unused_gradients(self) -> None:
-        """Remove the averaged gradients of the parameters that no site has used."""
+    def _find_unused(self) -> list[torch.Tensor]:
+        """After an average of the gradients, return the parameters that no site has used."""
         unused = find_unused([_shards.local(one) for one in self._replica.gradients().values()])
         if self._replica.is_sharded:
             votes = self._ranks.sum(torch.tensor(unused, dtype=torch.int32, device="cpu"))
             unused = (votes == self._ranks.size).tolist()
-        self._replica.drop_unused_gradients(unused)
+        return list(itertools.compress(self._replica.parameters.values(), unused))
 
     def _lead(self, function: Callable[[], _Result]) -> _Result:
         """Call a function on the site's first rank, and return its result on all."""

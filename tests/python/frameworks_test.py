@@ -1,5 +1,7 @@
 """Tests that the frameworks' own DDP modes run unchanged on several sites."""
 
+import os
+
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
@@ -106,6 +108,7 @@ def with_fabric(module, optimizer, loader):
 
 
 def train(framework, is_compared):
+    os.environ.update(LOCAL_RANK="0", GROUP_RANK=os.environ["RANK"])  # also for the reference
     module = wide_model()
     optimizer = (torch.optim.SGD if is_compared else adam)(module.parameters())
     samples = 2 * 8 * ACCUMULATION * (5 if is_compared else 70)

@@ -128,7 +128,7 @@ class Part:
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
         """Replace the parameters with their average over the sites for the duration of a block."""
-        if self.stage == Stage.AVERAGED:  # all sites may have skipped the step, as after an overflow
+        if self.stage == Stage.AVERAGED:  # all sites may have skipped the step, as on an overflow
             self._driver.after_step()
         elif self.stage != Stage.IDLE:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")

@@ -91,17 +91,45 @@ TEST(LaunchMachines, RestartWithTheReplacementOfALostMachine) {
   EXPECT_EQ(first.code(), 0) << first.err();
 }
 
-TEST(LaunchMachines, ReplaceALostMachineWhileAnElasticJobTrains) {
-  const std::string script =
-      "exec " + test::tacit_program() + " run --method local --steps 1000000000 --log-every 3000 --out out";
-  First first({"--nnodes", "3", "--min-ranks", "2"}, script);
-  LauncherProcess lost({}, script, first.invitation());
-  LauncherProcess survivor({}, script, first.invitation());
-  ASSERT_TRUE(becomes_true([&] { return has_logged_metrics(first.directory.path()); })) << first.err();
-  lost.signal(SIGKILL);
-  ASSERT_TRUE(first.has_written("continuing with 2")) << first.err();
-  LauncherProcess replacement({}, script, first.invitation());
-  EXPECT_TRUE(first.has_written("has joined; continuing with 3")) << first.err() << replacement.err();
+TEST(LaunchMachines, DoNotRestartOnceOneHasFinished) {
+  First first({"--nnodes", "2", "--max-restarts", "1"}, await_go + "; exit 3");
+  LauncherProcess other({}, "true", first.invitation());
+  EXPECT_EQ(other.code(), 0) << other.err();
+  first.go();
+  EXPECT_EQ(first.code(), 3);
+  EXPECT_THAT(first.err(), HasSubstr("another machine has finished"));
+}
+
+// Three machines that train, of which any one may continue alone.
+class ElasticMachines : public testing::Test {
+ protected:
+  void SetUp() override {
+    ASSERT_TRUE(becomes_true([&] { return has_logged_metrics(first_.directory.path()); })) << first_.err();
+  }
+  static void kill_rank(const LauncherProcess& machine) { kill(machine.pids(1).at(0), SIGKILL); }
+
+  const std::string script_ =
+      "echo pid $$; exec " + test::tacit_program() + " run --method local --steps 1000000000 --log-every 300";
+  First first_{{"--nnodes", "3", "--min-ranks", "1"}, script_};
+  LauncherProcess second_{{"--node-rank", "1"}, script_, first_.invitation()};
+  LauncherProcess third_{{"--node-rank", "2"}, script_, first_.invitation()};
+};
+
+TEST_F(ElasticMachines, AdmitAReplacementEvenWithoutRankZero) {
+  kill_rank(first_);
+  ASSERT_TRUE(second_.has_written("continuing with 2")) << second_.err();
+  third_.signal(SIGKILL);
+  ASSERT_TRUE(second_.has_written("continuing with 1")) << second_.err();
+  LauncherProcess replacement({}, script_, first_.invitation());
+  EXPECT_TRUE(second_.has_written("has joined; continuing with 2")) << second_.err() << replacement.err();
+}
+
+TEST_F(ElasticMachines, ContinueWhenTheFirstIsPreempted) {
+  first_.signal(SIGTERM);
+  EXPECT_EQ(first_.code(), 128 + SIGTERM);
+  third_.signal(SIGKILL);
+  EXPECT_TRUE(second_.has_written("continuing with 1")) << second_.err();
+  EXPECT_THAT(second_.err(), testing::Not(HasSubstr("has stopped the job")));
 }
 
 }  // namespace

@@ -18,7 +18,7 @@ const std::string ignores_signals =
 
 // Prints a line for each signal, and ends on request.
 const std::string reports_signals =
-    "trap 'echo signaled' INT TERM HUP; echo pid $$; " + await_go + "; echo over";
+    "trap 'echo signaled' INT TERM HUP QUIT; echo pid $$; " + await_go + "; echo over";
 
 void expect_one_signal_each(LauncherProcess& job, int number) {
   EXPECT_TRUE(becomes_true([&] { return job.lines_after("signaled").size() == 2; }));
@@ -49,12 +49,11 @@ TEST(LaunchShutdown, CleansUpWhenRankIsKilled) {
   for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
 }
 
-TEST(LaunchShutdown, CleansUpAfterSuccess) {
-  LauncherProcess job(ranks(2), "sleep 300 & echo pid $!; setsid sleep 300 & echo pid $!");
+TEST(LaunchShutdown, LetsTheChildrenOfSuccessfulRanksFinish) {
+  LauncherProcess job(ranks(1), "(" + await_go + "; echo uploaded) &");
   EXPECT_EQ(job.code(), 0) << job.err();
-  const auto pids = job.pids(4);
-  ASSERT_EQ(pids.size(), 4U);
-  for (const pid_t pid : pids) EXPECT_FALSE(alive(pid));
+  job.go();
+  EXPECT_TRUE(job.has_written("uploaded"));
 }
 
 TEST(LaunchShutdown, KillsRanksWhenLauncherIsKilled) {
@@ -67,7 +66,7 @@ TEST(LaunchShutdown, KillsRanksWhenLauncherIsKilled) {
 }
 
 TEST(LaunchShutdown, ForwardsEachSignalOnce) {
-  for (const int number : {SIGINT, SIGTERM, SIGHUP}) {
+  for (const int number : {SIGINT, SIGTERM, SIGHUP, SIGQUIT}) {
     LauncherProcess job(ranks(2), reports_signals);
     ASSERT_EQ(job.pids(2).size(), 2U);
     job.signal(number);

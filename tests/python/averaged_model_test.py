@@ -93,7 +93,7 @@ def test_the_block_restores_the_weights_while_auto_averages_gradients():
 
 def visit_large_model():
     """Return the ranges of the weights in the block, before and after loading others."""
-    size = 200_000  # the ranks of a site divide their own weights while they hold the average
+    size = 200_000
     module = Weights(torch.ones(size))
     model = DistributedDataParallel(module)
     take_step(model, torch.optim.SGD(model.parameters()), torch.arange(float(size)))
@@ -133,12 +133,46 @@ def test_the_block_may_follow_a_step_that_all_sites_have_skipped(method):
     assert launch.results_of(launch.attempt(visit_after_overflow, flags=flags)) == [[-2], [-2]]
 
 
+def visit_after_edits():
+    """Return the weights in the block after a change on all ranks, and a load on rank 0 alone."""
+    module = Weights(torch.ones(2))
+    model = DistributedDataParallel(module)
+    take_step(model, torch.optim.SGD(model.parameters()), torch.ones(2))
+    torch.nn.init.zeros_(module.tensors[0])
+    with averaged_model():
+        pruned = module.flat().tolist()
+    if rank() == 0:
+        module.load_state_dict({"tensors.0": torch.full((2,), 7.0)})
+    with averaged_model():
+        return pruned, module.flat().tolist()
+
+
+def test_with_auto_the_block_keeps_the_changes_of_the_script():
+    flags = {"method": launch.recipe("auto", schedule="every(1000)")}
+    assert launch.run(visit_after_edits, (2, 1), flags) == 3 * [[[0, 0], [7, 7]]]
+
+
+def fail_to_save():
+    model = DistributedDataParallel(make_model())
+    train(model, make_optimizer(model), range(2))
+    loss_of(model, 2).backward()  # as the generator's loss of a GAN does for the discriminator
+    with averaged_model():
+        if rank() == 0:
+            raise OSError("the disk is full")
+        torch.distributed.barrier()
+
+
+def test_an_exception_in_the_block_on_one_rank_fails_all():
+    for one in launch.attempt(fail_to_save, (2, 1), {"method": "local"}):
+        assert "the disk is full" in one["error"]
+
+
 def misuse(case):
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
     train(model, optimizer, range(2))
-    if case == "before the step":
-        loss_of(model, 2).backward()
+    if case == "destroyed":
+        torch.distributed.destroy_process_group()
     if case != "alone" or rank() == 0:
         with averaged_model():
             train(model, optimizer, [2] if case == "training" else [])
@@ -148,7 +182,7 @@ def misuse(case):
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("before the step", "cannot begin between backward() and its step"),
+        ("destroyed", "must precede destroy_process_group()"),
         ("training", "must not train within averaged_model()"),
         ("alone", "has reached averaged_model() at averaged_model_test.py"),
     ],

@@ -529,3 +529,47 @@ def test_three_sites_with_one_port_survive_an_outage_and_a_kill(tmp_path):
 
 if __name__ == "__main__":
     train_behind_firewalls(pathlib.Path(sys.argv[1]))
+
+
+SAVING_SCRIPT = """
+import os, pathlib, sys, time
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+dist.barrier()
+if dist.get_rank() == 1:
+    raise OSError("the disk is full")
+while not os.path.exists("../continue"):
+    time.sleep(0.02)
+time.sleep(0.5)  # a launcher without a grace period would now send its signals
+pathlib.Path("saved.pt").touch()
+"""
+
+
+def test_a_failure_on_another_machine_lets_a_rank_finish_saving(tmp_path):
+    (script := tmp_path / "train.py").write_text(SAVING_SCRIPT)
+    with Machine(tmp_path / "a", *LAUNCH, *local_job(), "--grace=0", script) as first:
+        with Machine(tmp_path / "b", *LAUNCH, f"--join={first.invitation()}", script) as second:
+            second.finish(1)
+        (tmp_path / "continue").touch()
+        assert "the disk is full" in first.finish(1)
+    assert (tmp_path / "a/saved.pt").exists()
+
+
+FORKING_SCRIPT = """
+import os, pathlib, sys
+
+if (child := os.fork()) == 0:
+    sys.exit(0)
+assert os.waitpid(child, 0)[1] == 0
+pathlib.Path("port " + os.environ["MASTER_PORT"]).touch()
+if os.environ["RANK"] == "1":
+    os._exit(0)
+"""
+
+
+def test_on_one_machine_ranks_share_a_port_and_may_fork_or_exit_at_once(tmp_path):
+    (script := tmp_path / "train.py").write_text(FORKING_SCRIPT)
+    with Machine(tmp_path / "a", *LAUNCH, "--nproc-per-node=2", script) as only:
+        only.finish()
+    assert len(list(tmp_path.glob("a/port *"))) == 1

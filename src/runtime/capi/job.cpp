@@ -49,6 +49,18 @@ tcp::JobOptions parse_job_options(const char* text) {
   return options;
 }
 
+// Throws Error if an option contradicts the first machine's.
+void check_agreement(const char* text, const tcp::JobOptions& first) {
+  const nlohmann::json expected = {{"method", first.method}, {"ranks_per_site", first.ranks_per_site},
+                                   {"steps", first.steps},   {"steps_per_epoch", first.steps_per_epoch},
+                                   {"share", first.share},   {"mbit", first.mbit}};
+  const auto given = nlohmann::json::parse(text != nullptr ? text : "{}");
+  for (const auto& [name, value] : expected.items()) {
+    if (given.contains(name) && given[name] != value)
+      fail("the first machine sets the option {} for the whole job, and has {}", name, value.dump());
+  }
+}
+
 // Describes the gateway from torchrun's variables, and not through its store, which is not encrypted.
 tcp::GatewaySettings gateway_under_torchrun(const tcp::JobOptions& options) {
   tcp::GatewaySettings settings;
@@ -106,6 +118,7 @@ void open_job(tacit_job& job, const char* options) {
   const tcp::LocalNetwork network = await_network(find_gateway(job, options), job.rank);
   if (job.rank != network.roster.first_rank(network.roster.own) + launcher_number("LOCAL_RANK"))
     fail("RANK={} does not follow from the order of the machines and LOCAL_RANK", job.rank);
+  check_agreement(options, network.roster.options);
   tcp::JobSettings settings;
   settings.identity.rank = job.rank;
   settings.identity.size = network.roster.size();
@@ -115,6 +128,7 @@ void open_job(tacit_job& job, const char* options) {
   settings.describes_status = false;
   tcp::use_gateway(settings, network);
   job.member = tcp::join_job(settings);
+  network.report_joined();
   job.description = describe_job(network);
 }
 

@@ -161,11 +161,15 @@ std::string own_address() {
   return host_name();
 }
 
+std::string without_brackets(const std::string& address) {
+  return address.starts_with('[') && address.ends_with(']') ? address.substr(1, address.size() - 2) : address;
+}
+
 // Finds the first machine, and decides whether it is this one.
 tcp::GatewaySettings gateway_settings(const LaunchFlags& flags) {
   tcp::GatewaySettings settings{
       .name = "tacit-" + random_hex(8),
-      .invitation = {flags.master_address, flags.port.value_or(tcp::default_gateway_port)},
+      .invitation = {without_brackets(flags.master_address), flags.port.value_or(tcp::default_gateway_port)},
       .options = std::nullopt,
       .position = flags.position.value_or(-1),
       .address = flags.local_address};

@@ -14,15 +14,19 @@ class Launcher {
       : settings_(settings), gateway_(gateway), name_(name) {}
 
   int run() {
+    std::optional<Ranks::Failure> failure;
     for (int restarts = 0;; ++restarts) {
-      output_.flush();
-      gateway_.apply(settings_.ranks, restarts);
-      const auto roster =
-          gateway_.await([this](const auto& state) { return handle_signals(nullptr) || state.roster; })
-              .roster;
+      std::optional<tcp::Roster> roster;
+      try {
+        roster = await_start(restarts);
+      } catch (const Error& error) {
+        if (!failure) throw;
+        output_.log(error.what());
+        return finish(failure->code);
+      }
       if (stop_signal_ != 0) return finish(128 + stop_signal_);
-      const std::optional<Ranks::Failure> failure = run_ranks(*roster);
-      if (stop_signal_ != 0) return finish(failure ? failure->code : 128 + stop_signal_);
+      failure = run_ranks(*roster);
+      if (handle_signals(nullptr)) return finish(failure ? failure->code : 128 + stop_signal_);
       if (!failure) return finish(0);
       const int max_restarts = roster->options.max_restarts;
       if (failure->is_permanent || restarts == max_restarts || gateway_.poll().stop)
@@ -34,30 +38,53 @@ class Launcher {
   }
 
  private:
+  // Returns early if the user stops the launcher.
+  std::optional<tcp::Roster> await_start(int restarts) {
+    while (!output_.empty() && !handle_signals(nullptr))
+      wait_for({&signals_}, {&output_.out, &output_.err}, 1);
+    gateway_.apply(settings_.ranks, restarts);
+    return gateway_.await([this](const auto& state) { return handle_signals(nullptr) || state.roster; })
+        .roster;
+  }
+
   // Returns the failure, if there is one.
   std::optional<Ranks::Failure> run_ranks(const tcp::Roster& roster) {
     Ranks ranks(settings_, roster, machine_variables(settings_, roster, name_), output_);
-    while (ranks.are_running()) {
-      ranks.advance(signals_);
-      handle_signals(&ranks);
-      const tcp::Gateway::State state = poll_gateway();
-      if (!ranks.are_running()) break;
-      if (!state.failure.empty()) ranks.fail({1, state.failure});
-      if (!state.stop.value_or("").empty()) ranks.fail({1, *state.stop});
-      if (const auto failure = ranks.failure()) gateway_.report_end(failure->description);
-    }
+    supervise(ranks, /*is_elastic=*/roster.options.min_ranks > 0);
     std::optional<Ranks::Failure> failure = ranks.failure();
     if (stop_signal_ != 0) {
       gateway_.report_end(fmt::format("machine {} ({}) has been stopped", roster.own, host_name()));
       return failure;
     }
+    if (ranks.are_all_lost()) failure = {ranks.last_code(), "all ranks of a machine have been lost"};
     gateway_.report_end(failure ? failure->description : "");
+    if (ranks.are_all_lost()) serve_others(never);  // they may need this gateway for as long as they train
     if (failure) return failure;
-    // An elastic job may need this gateway for as long as it trains. Otherwise only its last messages do.
     constexpr double last_messages_s = 15;
-    serve_others(ranks.are_all_lost() ? never : last_messages_s);
-    if (!ranks.are_all_lost()) return std::nullopt;
-    return Ranks::Failure{.code = ranks.last_code(), .description = {}, .is_permanent = roster.own == 0};
+    serve_others(last_messages_s);
+    const std::string late_failure = gateway_.poll().failure;
+    if (roster.own > 0 || late_failure.empty()) return std::nullopt;
+    output_.log(late_failure);
+    return Ranks::Failure{.code = 1, .description = late_failure, .is_permanent = true};
+  }
+
+  void supervise(Ranks& ranks, bool is_elastic) {
+    // A script notices another machine's failure at its next step or collective, and may be saving until
+    // then.
+    constexpr double saving_s = 600;
+    double remote_failure_s = never;
+    while (ranks.are_running()) {
+      ranks.advance(signals_);
+      handle_signals(&ranks);
+      const tcp::Gateway::State state = poll_gateway();
+      if (!ranks.are_running()) break;
+      const double now_s = monotonic_seconds();
+      if (!state.failure.empty()) remote_failure_s = std::min(remote_failure_s, now_s);
+      if (now_s >= remote_failure_s + (state.have_ranks_joined ? saving_s : 0))
+        ranks.fail({1, state.failure});
+      if (!is_elastic && !state.stop.value_or("").empty()) ranks.fail({1, *state.stop});
+      if (const auto failure = ranks.failure()) gateway_.report_end(failure->description);
+    }
   }
 
   // Waits until the other machines no longer need the first one, and this one's last messages have left.
@@ -103,7 +130,7 @@ class Launcher {
   const Settings& settings_;
   tcp::Gateway& gateway_;
   const std::string& name_;
-  const Stream signals_ = catch_signals({SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SIGTSTP});
+  const Stream signals_ = catch_signals({SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP});
   Output output_{signals_};
   int stop_signal_ = 0;
 };

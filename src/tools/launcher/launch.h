@@ -1,4 +1,4 @@
-// `tacit launch`: joins a job with this machine, starts its ranks, and ensures that none outlives the job.
+// `tacit launch`: joins a job with this machine, starts its ranks, and ensures that no rank outlives the job.
 #pragma once
 
 #include <map>

@@ -92,16 +92,14 @@ class Capture {
 class Output {
  public:
   explicit Output(const Stream& signals) : signals_(signals) {}
-  ~Output() { flush(); }
-
   // Blocks until all output is written or another signal arrives.
-  void flush() {
-    while (!(out.empty() && err.empty()) && next_signal(signals_) == 0)
-      wait_for({&signals_}, {&out, &err}, 1);
+  ~Output() {
+    while (!empty() && next_signal(signals_) == 0) wait_for({&signals_}, {&out, &err}, 1);
   }
 
   // Prints a message from the launcher itself.
   void log(const std::string& text) { err.put("tacit: " + text + '\n'); }
+  [[nodiscard]] bool empty() const { return out.empty() && err.empty(); }
   // Returns whether the caller should stop adding output for now.
   [[nodiscard]] bool full() const { return out.full() || err.full(); }
 

@@ -197,14 +197,14 @@ Descendants::Descendants() : preexisting_(children()) {
   prctl(PR_SET_CHILD_SUBREAPER, 1);
 }
 
-void Descendants::terminate(double seconds) const {
+void Descendants::terminate() const {
   constexpr double unkillable_s = 6;  // a process that outlasts this is stuck in the kernel
-  const double kill_at = monotonic_seconds() + seconds;
-  for (bool any_left = true; any_left && monotonic_seconds() < kill_at + unkillable_s;) {
+  const double until_s = monotonic_seconds() + unkillable_s;
+  for (bool any_left = true; any_left && monotonic_seconds() < until_s;) {
     any_left = false;
     for (const pid_t child : children()) {
       if (std::find(preexisting_.begin(), preexisting_.end(), child) != preexisting_.end()) continue;
-      if (monotonic_seconds() >= kill_at) kill(child, SIGKILL);
+      kill(child, SIGKILL);
       waitpid(child, nullptr, WNOHANG);
       any_left = true;  // its orphans may only now have become our children
     }

@@ -79,8 +79,8 @@ std::string describe(int status);
 class Descendants {
  public:
   Descendants();
-  // Waits up to `seconds` for the descendants to exit, then kills and reaps the rest.
-  void terminate(double seconds) const;
+  // Kills and reaps the descendants.
+  void terminate() const;
 
  private:
   std::vector<pid_t> preexisting_;

@@ -43,8 +43,7 @@ Ranks::Ranks(const Settings& settings, const tcp::Roster& roster, Variables vari
 }
 
 Ranks::~Ranks() {
-  constexpr double orphans_s = 2;
-  descendants_.terminate(running() > 0 || failure_ || stop_requests_ > 0 ? 0 : orphans_s);
+  if (succeeded_ < settings_.ranks || stop_requests_ > 0) descendants_.terminate();
 }
 
 void Ranks::start(Rank& rank) {

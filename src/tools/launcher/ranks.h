@@ -26,7 +26,7 @@ class Ranks {
 
   // Starts the processes. The references must outlive this object.
   Ranks(const Settings& settings, const tcp::Roster& roster, Variables variables, Output& output);
-  // Leaves no process running.
+  // Leaves no process running, except those that successful ranks have started, such as an upload.
   ~Ranks();
 
   // Waits briefly for output, an exit or a signal, and handles the first two.

@@ -21,12 +21,13 @@ def averaged_model() -> Iterator[None]:
     Without tacit's launcher, it does nothing.
 
     With `auto` and other methods that keep a shared model, the block holds that model, which costs
-    no transfer of the weights and lacks the round in flight. Other methods all-reduce the model,
-    with the same weight for each site. The running statistics of normalization layers are averaged
-    too.
+    no transfer of the weights and lacks the round in flight. If the script has changed the weights
+    since the last step, it holds rank 0's instead. Other methods all-reduce the model, with the
+    same weight for each site. The running statistics of normalization layers are averaged too.
+    Each rank keeps its own weights in host memory meanwhile.
 
     Raises:
-        ConfigError: The block begins between a backward pass and its step, or trains.
+        ConfigError: The block trains, or follows `destroy_process_group()`.
         Error: Another rank has not entered the block.
     """
     with Training.current.averaged() if Training.current else contextlib.nullcontext():

@@ -240,6 +240,8 @@ class Training:
         if self._is_averaged:
             yield
             return
+        if self._parts and not dist.is_initialized():
+            raise ConfigError("averaged_model() must precede destroy_process_group()")
         self.collectives.run("averaged_model()")
         with contextlib.ExitStack() as stack:
             for part in self._parts:
@@ -414,8 +416,9 @@ class Training:
         elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
         plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
         inform(
-            f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which this site waited "
-            f"{waited_s / elapsed_s:.0%}. The script made {self.usage.calls / steps:.1f} "
+            f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which site "
+            f"{self.collectives.network.site} waited {waited_s / elapsed_s:.0%}. "
+            f"The script made {self.usage.calls / steps:.1f} "
             f"collective calls per step. The sites' final weights differ by {distance:.1%} of the "
             "distance that training has covered" + (f". The last plan: {plans}" if plans else "")
         )

@@ -167,9 +167,10 @@ class Collectives:
     def _mismatch(self, peer: int, other: Call, own: str) -> Error:
         return Error(
             f"{self.network.name(peer)} has reached {_describe(other)}, but "
-            f"{self.network.name(self.network.rank)} {own}. Weights and gradients differ slightly "
-            "between sites, so all-reduce or broadcast any value that decides whether to stop, "
-            "skip a step or save. All machines also need the same arguments, data and checkpoint; "
+            f"{self.network.name(self.network.rank)} {own}. All ranks must make such calls "
+            "together. Weights and gradients differ slightly between sites, so all-reduce or "
+            "broadcast any value that decides whether to stop, skip a step or save. All machines "
+            "also need the same arguments, data and checkpoint; "
             "--share copies files from the first"
         )
 

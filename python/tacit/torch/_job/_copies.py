@@ -132,7 +132,8 @@ def _copy_tree(collectives: Collectives, root: pathlib.Path, leaders: list[int])
     entries = list(_describe_tree(root)) if rank == 0 else []
     own = sorted(entry for entry in entries if isinstance(entry, _File))
     if rank == 0 and not own:
-        inform(f"--share has nothing to copy yet, because there is no file at {root}")
+        state = "is empty" if root.exists() else "does not exist"
+        inform(f"--share has nothing to copy yet, because {root.absolute()} {state}")
     own_links = [entry for entry in entries if isinstance(entry, _Link)]
     listed, links = gather("the list of shared files", [own, own_links])[0]
     files = [_File(*fields) for fields in listed]

@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 from ..._errors import PeerLostError
@@ -26,6 +26,7 @@ class Network:
         sites: The ranks of each site.
         site: The index of this rank's site.
         restarts: The most that any machine has had.
+        store_port: A local port that leads to the job's store.
         failure: The first reason to stop that this rank has learned of.
     """
 
@@ -41,8 +42,8 @@ class Network:
         self.site = self.site_of(self.rank)
         self.restarts: int = description["restarts"]
         self.failure = ""
-        self._store_port, server = self.job.store()
-        self._store = serve_store(self._store_port, server) if self.rank == 0 else None
+        self.store_port, server = self.job.store()
+        self._store = serve_store(self.store_port, server) if self.rank == 0 else None
 
     def site_of(self, rank: int) -> int:
         return int(self._ranks[rank]["site"])
@@ -50,16 +51,17 @@ class Network:
     def name(self, rank: int) -> str:
         return f"rank {rank} on {self._ranks[rank]['host']}"
 
-    def environment(self) -> dict[str, str]:
+    def environment(self, store_ports: Sequence[int]) -> dict[str, str]:
         """Return the variables that lead a script to the job's store, and describe its start."""
+        machine = self.machines[self._ranks[self.rank]["machine"]]
         variables = {
             "MASTER_ADDR": LOOPBACK,
-            "MASTER_PORT": self._store_port,
+            "MASTER_PORT": store_ports[machine[0]],  # a script may derive other ports from it
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "TORCHELASTIC_RESTART_COUNT": self.restarts,
             "TACIT_SITES": len(self.sites),
         }
-        if any(set(self.sites[self.site]) <= set(ranks) for ranks in self.machines):
+        if set(self.sites[self.site]) <= set(machine):
             variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
         return {name: str(value) for name, value in variables.items()}
 

@@ -53,7 +53,8 @@ def main() -> None:
     try:
         run_in_job(network, run_to_the_end, script.arguments)
     except (PeerLostError, KeyboardInterrupt, SystemExit) as error:  # these need no traceback
-        print(f"tacit: {network.failure or error}", file=sys.stderr, flush=True)
+        if network.failure:
+            print(f"tacit: {network.failure}", file=sys.stderr, flush=True)
         sys.exit(error.code if isinstance(error, SystemExit) else 1)
 
 
@@ -61,21 +62,40 @@ def run_in_job(
     network: Network, script: Callable[[], object], arguments: Sequence[str] = ()
 ) -> None:
     """Run a script as one rank, and wait for the others. If it fails, so do they."""
+    pid = os.getpid()
+
+    def run_script() -> None:
+        script()
+        if os.getpid() != pid:  # a fork of the script is not a rank
+            sys.exit()
+
     avoid_libuv()
-    os.environ.update(network.environment())
     try:
         collectives = Collectives(network)
+        ports = collectives.gather("the ports of the store", network.store_port)
+        os.environ.update(network.environment(ports))
         differences = compare_arguments(collectives, arguments)
         copy_files(collectives)
-        _train(collectives, script, differences) if len(network.sites) > 1 else script()
-        network.job.end()
+        if len(network.sites) > 1:
+            _train(collectives, run_script, differences)
+            network.job.end()
+        else:
+            run_script()
+            with contextlib.suppress(PeerLostError):  # as with torchrun, the exit codes decide
+                network.job.end()
     except BaseException as error:
-        network.abort(error)
+        if os.getpid() == pid:
+            network.abort(error)
         raise
     finally:
-        if Training.current:
-            Training.current.close()
-        network.job.close()
+        if os.getpid() == pid:
+            _leave(network)
+
+
+def _leave(network: Network) -> None:
+    if Training.current:
+        Training.current.close()
+    network.job.close()
 
 
 def _join(arguments: argparse.Namespace) -> Network:
@@ -106,9 +126,11 @@ def _introduce(network: Network) -> None:
     if len(network.sites) == 1:
         inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")
         return
+    method = network.settings.method  # a name, or the text of a recipe
     inform(
         f"this is site {network.site} of {len(network.sites)}, with "
         f"{len(network.sites[network.site])} of the job's {network.size} ranks"
+        + (f", and the method {method}" if "=" not in method else "")
         + (f" (restart {network.restarts})" if network.restarts else "")
     )
     if tuple(map(int, torch.__version__.split(".")[:2])) > NEWEST_TESTED_TORCH:

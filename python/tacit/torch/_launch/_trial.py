@@ -100,7 +100,10 @@ def _report(runs: dict[str, _Run], arguments: argparse.Namespace) -> None:
         "weights."
     )
     if "one" in runs:
-        notes += " One machine has the same arguments, so its global batch may be smaller."
+        notes += (
+            " One machine has the same arguments, so its global batch may be smaller, and its "
+            "epochs may have more steps."
+        )
     if "ddp" in runs:
         notes += " The estimate adds those transfers that DDP's backward pass could not hide."
         if _on_link(runs["ddp"], arguments) == runs["ddp"]:

@@ -1,10 +1,9 @@
 """Runs a session's rounds in the script's optimizer steps, on its training thread."""
 
-import contextlib
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
 import torch
@@ -18,6 +17,7 @@ from .._replica import _shards
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica, find_unused
 from ._model import SiteModel
+from ._snapshot import Snapshot
 
 _Result = TypeVar("_Result")
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
@@ -108,24 +108,15 @@ class Driver:
         if StepFlag.RESTORED in flags:
             self._replica.masters.reset_optimizer()
 
-    @contextlib.contextmanager
-    def averaged(self, were_loaded: bool) -> Iterator[None]:
-        """Replace the weights with their average over the sites for the duration of a block.
-
-        If they `were_loaded`, the shared model is out of date. While `auto` averages gradients, it
-        is not in use. In both cases, the sites have the same weights already.
-        """
+    def load_average(self) -> None:
+        """Replace the weights with their average. The caller must restore them before a step."""
         if not self._looks_ahead:
             self._lead(self.session.average_model)
-            try:
-                yield
-            finally:
-                self._lead(self.session.restore_model)
-            return
-        with self._model.preserved():
-            if not (were_loaded or self.precedes_optimizer):
-                self._model.load_shared()
-            yield
+            average = Snapshot(self._replica)
+            self._lead(self.session.restore_model)
+            average.restore()
+        elif not self.precedes_optimizer:  # otherwise `auto` keeps the sites' weights equal
+            self._model.load_shared()
 
     def close(self) -> None:
         """Disconnect. Any rank may call this alone."""

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from ctypes import _Pointer as Pointer
 from typing import Any, TypeVar
 
@@ -27,7 +26,6 @@ from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Replica, Tensors
 from ._padding import Padding
 from ._sharded import ShardedState
-from ._snapshot import Snapshot
 
 Result = TypeVar("Result")
 
@@ -109,23 +107,9 @@ class SiteModel:
                 "compute the same update, or each rank must be a site (--ranks-per-site 1)"
             )
 
-    @contextlib.contextmanager
-    def preserved(self) -> Iterator[None]:
-        """Restore the weights at the end of a block."""
-        with torch.no_grad():
-            _shards.reshard(self._replica.module)
-            tensors = [*self._replica.parameters.values(), *self._replica.masters.all_copies()]
-            own = Snapshot(tensors, self._ranks)
-        try:
-            yield
-        finally:
-            with torch.no_grad():
-                _shards.reshard(self._replica.module)
-                own.restore()
-
     @torch.no_grad()
     def load_shared(self) -> None:
-        """Within `preserved`, replace the weights with the shared model."""
+        """Replace the weights with the shared model."""
         assert self._state is not None
         self._state.load_shared(self._flatten(self._replica.weights()))
         self._replica.masters.copy_to_parameters()

@@ -11,11 +11,13 @@ from ..._errors import ConfigError
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import method_flags
 from .._job._collectives import Collectives
+from .._job._copies import copy_weights
 from .._replica import _shards
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from ._comparison import Comparison, compare_final_weights
 from ._driver import Driver
+from ._snapshot import Snapshot
 
 UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
@@ -130,13 +132,19 @@ class Part:
         """Replace the parameters with their average over the sites for the duration of a block."""
         if self.stage == Stage.AVERAGED:  # all sites may have skipped the step, as on an overflow
             self._driver.after_step()
-        elif self.stage != Stage.IDLE:
+        elif self.stage == Stage.BEGUN:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")
         load = self._load
+        own = Snapshot(self.replica)
         try:
-            with self._driver.averaged(self.was_replaced()):
-                yield
+            if MethodFlag.LOOKAHEAD in self._method and self._was_edited_anywhere():
+                with torch.no_grad():  # the shared model lacks the script's change
+                    copy_weights(self._collectives, list(self.replica.parameters.values()))
+            else:
+                self._driver.load_average()
+            yield
         finally:
+            own.restore()
             self._load = load  # the end of the block has undone its loads
 
     def finish(self) -> float:
@@ -181,6 +189,11 @@ class Part:
         self._driver.close()
         if self._comparison:
             self._comparison.close()
+
+    def _was_edited_anywhere(self) -> bool:
+        """Return whether any rank has changed its weights since the latest step."""
+        was_edited = self.was_replaced() or not self._is_as_trained()
+        return any(self._collectives.gather("a check for changed weights", was_edited))
 
     def _take_loss(self) -> float:
         """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""

@@ -1,61 +1,22 @@
-"""Keeps the values of tensors while others take their place."""
-
-from typing import Any
+"""Keeps the values of a replica's weights while others take their place."""
 
 import torch
-import torch.distributed as dist
 
 from .._replica import _shards
-from .._replica._flat import PIECE, pieces
-from .._replica._ranks import Ranks
+from .._replica._replica import Replica
 
 
 class Snapshot:
-    """The values of tensors in host memory.
+    """A copy in host memory. It needs no other rank, which may be waiting or may have failed."""
 
-    The ranks divide those that they all hold, so `restore` is collective.
-    """
+    def __init__(self, replica: Replica) -> None:
+        _shards.reshard(replica.module)
+        self._module = replica.module
+        self._tensors = [*replica.parameters.values(), *replica.masters.all_copies()]
+        self._values = [_shards.local(one).detach().to("cpu", copy=True) for one in self._tensors]
 
-    def __init__(self, tensors: list[torch.Tensor], ranks: Ranks) -> None:
-        # Each entry has a tensor, an index, the only holder and the value.
-        self._saved: list[tuple[torch.Tensor, Any, int | None, torch.Tensor | None]] = []
-        loads = [0] * ranks.size
-        for tensor in tensors:
-            local = _shards.local(tensor).detach()
-            if (
-                ranks.size == 1
-                or hasattr(tensor, "device_mesh")
-                or tensor.device != tensors[0].device  # such as offloaded master weights
-                or local.numel() < PIECE // 16
-            ):
-                self._saved.append((tensor, ..., None, _to_host(local)))
-                continue
-            for span in pieces(range(len(local)), max(1, PIECE // local[0].numel())):
-                rows = local[index := slice(span.start, span.stop)]
-                holder = loads.index(min(loads))
-                loads[holder] += rows.nbytes
-                self._saved.append(
-                    (
-                        tensor,
-                        index,
-                        ranks.members[holder],
-                        _to_host(rows) if holder == ranks.rank else None,
-                    )
-                )
-        self._group = ranks.device_group
-        self._device = tensors[0].device
-
+    @torch.no_grad()
     def restore(self) -> None:
-        for tensor, index, holder, value in self._saved:
-            # The script may have moved the model meanwhile.
-            target = _shards.local(tensor).detach()[index]
-            if value is not None:
-                target.copy_(value)
-            if holder is not None:
-                staged = target.to(self._device).contiguous()
-                dist.broadcast(staged, holder, self._group)
-                target.copy_(staged)
-
-
-def _to_host(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+        _shards.reshard(self._module)
+        for tensor, value in zip(self._tensors, self._values):
+            _shards.local(tensor).detach().copy_(value)

@@ -21,7 +21,7 @@ def averaged_statistics(
     Variances are averaged as second moments, which includes the spread of the ranks' means.
     """
     modules: Iterable[Any] = dict.fromkeys(one for model in models for one in model.modules())
-    layers = [one for one in modules if torch.is_tensor(getattr(one, "running_mean", None))]
+    layers = list(filter(_has_statistics, modules))
     if not layers:
         yield
         return
@@ -39,6 +39,11 @@ def averaged_statistics(
     finally:
         for layer, (mean, variance) in zip(layers, own):
             _assign(layer, mean, variance)
+
+
+def _has_statistics(module: torch.nn.Module) -> bool:
+    names = "running_mean", "running_var"
+    return all(torch.is_tensor(getattr(module, name, None)) for name in names)
 
 
 def _add(parts: list[Payload]) -> Payload:

@@ -198,7 +198,7 @@ bool Listener::listen(const tcp::endpoint& at) {
 bool Listener::listen_on_local_socket(int port) {
   constexpr int first_automatic_port = 1024;
   for (port_ = port > 0 ? port : first_automatic_port;; ++port_) {
-    if (const int socket = listen_locally(socket_name(options_.local->gateway, port_)); socket >= 0) {
+    if (const int socket = listen_locally(socket_name(options_.local->roster, port_)); socket >= 0) {
       close_in_children(socket);
       acceptor_.assign(tcp::v4(), socket);
       return true;
@@ -311,7 +311,7 @@ class Dialer::Attempt final : public HandshakeSession {
     const int machine = machine_index(target_.address);
     const bool is_direct = machine == network.roster.own && network.roster.options.mbit == 0;
     const int socket =
-        connect_locally(is_direct ? socket_name(network.gateway, target_.port) : network.gateway);
+        connect_locally(is_direct ? socket_name(network.roster, target_.port) : network.gateway);
     if (socket < 0) {
       deadline_ = dialer_.loop_.after(0, [this, error = errno] { abort(std::strerror(error)); });
       return;

@@ -63,6 +63,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       is_applying_ = true;
       state_.roster.reset();
       state_.failure.clear();
+      state_.have_ranks_joined = false;
       router_.set_roster(std::nullopt);
       is_connected() ? send({LauncherMessage::Kind::apply, pack(self_)}) : connect_to_registrar();
     });
@@ -249,6 +250,8 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
         low, high, settings_.invitation.port));
   }
 
+  void on_joined() override { state_.have_ranks_joined = true; }
+
   // AcceptPolicy.
 
   Hello hello() const override {
@@ -284,7 +287,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   Listener listener_{
       loop_, {.secret = secret_, .tls = tls_.get(), .max_pending = 1024, .deadline_s = handshake_s}, *this};
   Dialer dialer_{loop_, secret_, tls_.get()};
-  Router router_{loop_, *this, settings_.name};
+  Router router_{loop_, *this};
   std::optional<Acceptor> ranks_;
   std::optional<Registrar> registrar_;     // on the first machine
   std::optional<ControlChannel> channel_;  // to the registrar

@@ -30,6 +30,7 @@ class Gateway {
     std::string failure;                // of another machine, which ends that start
     std::optional<std::string> stop;    // no further start follows; the reason is empty after a success
     std::vector<std::string> notices;   // for the user, since the last call
+    bool have_ranks_joined = false;     // a Job, through which they learn of that failure themselves
     bool has_running_machines = false;  // on the first machine, whether others may still need it
   };
 

@@ -7,8 +7,10 @@
 
 #include <cstring>
 
+#include "backends/tcp/handshake.h"
 #include "backends/tcp/messages.h"
 #include "backends/tcp/sockets.h"
+#include "base/bytes.h"
 #include "base/error.h"
 #include "base/scope_exit.h"
 #include "base/text.h"
@@ -52,6 +54,14 @@ std::optional<LocalNetwork> LocalNetwork::find(const std::string& gateway, int r
   return LocalNetwork{gateway, unpack<Roster>(text), rank};
 }
 
+void LocalNetwork::report_joined() const {
+  const int socket = connect_locally(gateway);
+  if (socket < 0) return;
+  const LocalRequest request{.machine = LocalRequest::has_joined};
+  send(socket, &request, sizeof request, MSG_NOSIGNAL);
+  close(socket);
+}
+
 std::string machine_address(int machine) {
   return fmt::format("{}{}", machine_prefix, machine);
 }
@@ -62,8 +72,9 @@ int machine_index(const std::string& address) {
   return parse_number<int>(address.substr(machine_prefix.size())).value_or(none);
 }
 
-std::string socket_name(const std::string& gateway, int port) {
-  return fmt::format("{}:{}", gateway, port);
+std::string socket_name(const Roster& roster, int port) {
+  const Hash hash = sha256(fmt::format("socket {} {} {}", roster.key, roster.machine(roster.own).id, port));
+  return fmt::format("tacit-{:016x}", load_value<std::uint64_t>(hash, 0));
 }
 
 int listen_locally(const std::string& name) {

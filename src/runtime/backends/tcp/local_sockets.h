@@ -23,11 +23,15 @@ struct LocalNetwork {
 
   // Asks the gateway for the current start. Returns nothing if it does not exist yet, or has no start.
   static std::optional<LocalNetwork> find(const std::string& gateway, int rank);
+  // Tells the gateway that this rank learns of failures from the job, and so needs no signal.
+  void report_joined() const;
 };
 
 // What a rank sends to its gateway. Its memory layout is the wire format.
 struct LocalRequest {
-  std::int32_t machine = -1;  // to connect to; -1 asks for the Roster
+  static constexpr std::int32_t get_roster = -1, has_joined = -2;
+
+  std::int32_t machine = get_roster;  // to connect to, or one of the above
   std::int32_t port = 0;
   std::int32_t source_rank = 0, target_rank = 0;  // select the rate limit
 };
@@ -36,8 +40,8 @@ struct LocalRequest {
 std::string machine_address(int machine);
 int machine_index(const std::string& address);
 
-// Returns the name of the socket that stands for a port.
-std::string socket_name(const std::string& gateway, int port);
+// Returns the name of the socket that stands for a port of this machine. Other users cannot predict it.
+std::string socket_name(const Roster& roster, int port);
 
 // Return a Unix socket in the abstract namespace, or -1 with errno set. The second fails if the listener
 // belongs to another user.

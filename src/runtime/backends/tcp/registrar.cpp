@@ -57,13 +57,26 @@ void Registrar::on_application(Client& client, Machine machine) {
   if (machine.address.empty()) machine.address = client.address;
   client.application = std::move(machine);
   client.index = -1;
+  if (has_success_) return reject_applicants();
   if (&client == &clients_.front()) fail_start("the first machine restarts the job");
   roster_ ? try_to_replace(client) : try_to_start();
 }
 
 void Registrar::on_end(Client& client, const std::string& failure) {
-  const bool was_running = std::exchange(client.index, -1) >= 0;
-  if (was_running && !failure.empty() && options_.min_ranks == 0) fail_start(failure);
+  if (std::exchange(client.index, -1) < 0) return;
+  if (failure.empty()) {
+    has_success_ = true;
+    return reject_applicants();
+  }
+  if (options_.min_ranks == 0) fail_start(failure);
+}
+
+void Registrar::reject_applicants() {
+  for (Client& client : clients_) {
+    if (std::exchange(client.application, std::nullopt))
+      send(client,
+           {LauncherMessage::Kind::stop, "another machine has finished, so the job cannot start again"});
+  }
 }
 
 void Registrar::fail_start(const std::string& failure) {
@@ -108,7 +121,8 @@ void Registrar::try_to_start() {
 // In an elastic job, a machine may take the place of one whose ranks have all been lost.
 void Registrar::try_to_replace(Client& client) {
   const Machine& machine = *client.application;
-  for (int index = 1; options_.min_ranks > 0 && index < options_.machines; ++index) {
+  const bool is_training = std::ranges::any_of(clients_, [](const Client& one) { return one.index >= 0; });
+  for (int index = 1; options_.min_ranks > 0 && is_training && index < options_.machines; ++index) {
     const bool is_vacant = std::ranges::count(clients_, index, &Client::index) == 0;
     const bool fits =
         roster_->machine(index).ranks == machine.ranks && (machine.position < 0 || machine.position == index);

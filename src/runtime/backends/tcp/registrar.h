@@ -36,6 +36,7 @@ class Registrar {
   void on_application(Client& client, Machine machine);
   void on_end(Client& client, const std::string& failure);
   void fail_start(const std::string& failure);
+  void reject_applicants();
   void try_to_start();
   void try_to_replace(Client& client);
   void send_roster(const Client* replacement);
@@ -45,6 +46,7 @@ class Registrar {
   std::list<Client> clients_;
   std::optional<Roster> roster_;  // until the start fails
   std::optional<std::string> stop_reason_;
+  bool has_success_ = false;  // of any machine, whose launcher then exits
 };
 
 }  // namespace tacit::tcp

@@ -191,12 +191,14 @@ Endpoint Rendezvous::probe(double seconds) {
     return {};
   }
   for (int round = 0;; ++round) {
-    const std::vector<Endpoint> candidates = candidate_endpoints();
+    std::vector<Endpoint> candidates = candidate_endpoints();
+    for (int machine = 1; settings_.local && machine < settings_.local->roster.options.machines; ++machine)
+      candidates.push_back({machine_address(machine), identity_.port});
     for (const Endpoint& endpoint : candidates) {
       const DialResult result =
           dial_once({endpoint.address, endpoint.port, -1, probe_timeout_s}, ConnectionKind::probe);
       if (!result.stream) continue;
-      master_ = endpoint;
+      master_ = settings_.local ? candidates.front() : endpoint;
       if (result.hello.coordinator.port > 0 || result.hello.purpose == ConnectionKind::control)
         return result.hello.coordinator;
     }
@@ -257,7 +259,7 @@ DialResult Rendezvous::connect_to_coordinator() {
 
 // Restarted ranks probe the original address of rank 0, so a member on that host listens there, or the
 // rendezvous file is kept current. If a restarted rank 0 listens there itself, the coordinator connects to
-// it.
+// it. Behind gateways, restarted ranks probe that port on all machines.
 void Rendezvous::start_advertising() {
   const int coordinator = control_plane_.coordinator_rank();
   is_coordinator_ = coordinator == identity_.rank;
@@ -266,12 +268,13 @@ void Rendezvous::start_advertising() {
   // Rank 0 may have rejoined on another port.
   const bool coordinator_at_master = coordinator == 0 && members_.port(0) == master_.port;
   const bool master_vacant = !uses_file() && !coordinator_at_master && endpoint_ != master_;
+  const bool is_master_host = endpoint_.address == master_.address;
   try {
-    if (master_vacant && !master_listener_ && endpoint_.address == master_.address)
-      master_listener_ = make_listener(master_.address, master_.port, 1);
+    if (master_vacant && !master_listener_ && (is_master_host || settings_.local))
+      master_listener_ = make_listener(endpoint_.address, master_.port, 1);
   } catch (const Error&) {  // the port is in use
   }
-  if (master_vacant && !master_listener_ && is_coordinator_) {
+  if (master_vacant && !(master_listener_ && is_master_host) && is_coordinator_) {
     Hello local = policy_.hello();
     local.purpose = ConnectionKind::probe;
     dialer_.dial({master_.address, master_.port, -1, probe_timeout_s}, local, [](const DialResult&) {});

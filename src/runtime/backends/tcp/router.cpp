@@ -22,6 +22,7 @@ void Router::set_roster(std::optional<Roster> roster) {
 void Router::serve_rank(std::unique_ptr<Stream> stream) {
   read_header<LocalRequest>(std::move(stream), [this](std::unique_ptr<Stream> client, LocalRequest request) {
     if (!roster_ || request.machine >= std::ssize(roster_->machines)) return;
+    if (request.machine == LocalRequest::has_joined) return network_.on_joined();
     if (request.machine < 0) return send(std::move(client), pack(*roster_), [](auto) {});
     const Route route{
         .origin = own_id(), .target = roster_->machine(request.machine).id, .port = request.port};
@@ -84,8 +85,9 @@ void Router::send_route(std::unique_ptr<Stream> stream, const Route& route, Cont
 
 // Takes a connection one hop closer to its target, or closes it.
 void Router::forward(std::unique_ptr<Stream> client, const Route& route, RateLimit limit) {
+  if (!roster_) return;
   if (route.target == own_id()) {
-    const int socket = connect_locally(socket_name(gateway_, static_cast<int>(route.port)));
+    const int socket = connect_locally(socket_name(*roster_, static_cast<int>(route.port)));
     if (socket >= 0) forwarder_.splice(std::move(client), adopt_socket(loop_, socket), limit);
     return;
   }

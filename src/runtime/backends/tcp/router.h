@@ -27,13 +27,14 @@ class Router {
     virtual void call(std::uint64_t machine, std::uint64_t ticket) = 0;
     // Reports that this machine carries a connection between two others.
     virtual void on_relay(const Machine& one, const Machine& other) = 0;
+    // Reports that this machine's ranks have joined a Job.
+    virtual void on_joined() = 0;
 
    protected:
     ~Network() = default;
   };
 
-  Router(EventLoop& loop, Network& network, std::string gateway)
-      : loop_(loop), network_(network), gateway_(std::move(gateway)) {}
+  Router(EventLoop& loop, Network& network) : loop_(loop), network_(network) {}
 
   // Follows a new or changed roster. An empty one ends the start, and closes its connections.
   void set_roster(std::optional<Roster> roster);
@@ -71,7 +72,6 @@ class Router {
 
   EventLoop& loop_;
   Network& network_;
-  const std::string gateway_;
   Forwarder forwarder_{loop_};
   std::optional<Roster> roster_;
   std::set<std::uint64_t> undialable_;

@@ -36,6 +36,18 @@ int bound_socket(std::uint32_t address, int port, bool shares_port = false) {
   return -1;
 }
 
+// Returns a socket that keeps others from listening on this port of ::1, or -1.
+int reserve_ipv6_loopback(int port) {
+  const int result = socket(AF_INET6, SOCK_STREAM | SOCK_CLOEXEC, 0);
+  sockaddr_in6 at{};
+  at.sin6_family = AF_INET6;
+  at.sin6_addr = in6addr_loopback;
+  at.sin6_port = htons(static_cast<std::uint16_t>(port));
+  if (result < 0 || bind(result, reinterpret_cast<const sockaddr*>(&at), sizeof at) == 0) return result;
+  close(result);
+  return -1;
+}
+
 // Returns this end of a connection with getsockname, and the other with getpeername.
 sockaddr_in end_of(int socket, int (*query)(int, sockaddr*, socklen_t*)) {
   sockaddr_in result{};
@@ -98,6 +110,7 @@ StorePort::StorePort(EventLoop& loop, Dial dial) : loop_(loop), dial_(std::move(
   const int listener = bound_socket(INADDR_LOOPBACK, 0);
   check(listener >= 0 && ::listen(listener, SOMAXCONN) == 0);
   port_ = port_of(listener);
+  ipv6_reservation_ = reserve_ipv6_loopback(port_);  // a client may try it first, as `localhost`
   acceptor_.emplace(loop_, listener, std::bind_front(&StorePort::on_accept, this));
   if (dial_) return;
   reservation_ = bound_socket(INADDR_ANY, 0, true);
@@ -109,7 +122,8 @@ StorePort::StorePort(EventLoop& loop, Dial dial) : loop_(loop), dial_(std::move(
 
 StorePort::~StorePort() {
   if (server_socket_ >= 0) close(server_socket_);
-  // The reservation stays, because the server may outlive this object.
+  if (ipv6_reservation_ >= 0) close(ipv6_reservation_);
+  // The source port stays reserved, because the server may outlive this object.
 }
 
 // Connections from the one source port differ in their source addresses.

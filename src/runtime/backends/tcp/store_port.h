@@ -40,6 +40,7 @@ class StorePort {
   int port_ = 0;
   int server_socket_ = -1;
   int reservation_ = -1;  // a socket that is bound to the source port
+  int ipv6_reservation_ = -1;
   std::uint32_t connections_ = 0;
 };
 

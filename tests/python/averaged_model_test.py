@@ -135,21 +135,21 @@ def test_the_block_may_follow_a_step_that_all_sites_have_skipped(method):
 
 def visit_after_edits():
     """Return the weights in the block after a change on all ranks, and a load on rank 0 alone."""
-    module = Weights(torch.ones(2))
+    module = Weights(torch.ones(1000))
     model = DistributedDataParallel(module)
-    take_step(model, torch.optim.SGD(model.parameters()), torch.ones(2))
+    take_step(model, torch.optim.SGD(model.parameters()), torch.ones(1000))
     torch.nn.init.zeros_(module.tensors[0])
     with averaged_model():
-        pruned = module.flat().tolist()
+        pruned = module.flat().unique().tolist()
     if rank() == 0:
-        module.load_state_dict({"tensors.0": torch.full((2,), 7.0)})
+        module.load_state_dict({"tensors.0": torch.full((1000,), 7.0)})
     with averaged_model():
-        return pruned, module.flat().tolist()
+        return pruned, module.flat().unique().tolist()
 
 
 def test_with_auto_the_block_keeps_the_changes_of_the_script():
     flags = {"method": launch.recipe("auto", schedule="every(1000)")}
-    assert launch.run(visit_after_edits, (2, 1), flags) == 3 * [[[0, 0], [7, 7]]]
+    assert launch.run(visit_after_edits, (2, 1), flags) == 3 * [[[0], [7]]]
 
 
 def fail_to_save():

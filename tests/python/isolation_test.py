@@ -110,8 +110,11 @@ def attack_local_sockets():
     gateway = os.environ["TACIT_GATEWAY"]
     assert len(as_user("root", ask, f"\0{gateway}", ROSTER_REQUEST, 8)) == 8
     assert not as_user("nobody", ask, f"\0{gateway}", ROSTER_REQUEST, 8)
+    own = set(map(os.path.realpath, pathlib.Path("/proc/self/fd").iterdir()))
+    inodes = {path.rpartition("socket:")[2].strip("[]") for path in own}
     rows = map(str.split, pathlib.Path("/proc/net/unix").read_text().splitlines())
-    names = {row[-1][1:] for row in rows if row[-1].startswith(f"@{gateway}")}
+    names = {row[-1][1:] for row in rows if row[6] in inodes and row[-1].startswith("@tacit-")}
+    names.add(gateway)
     assert len(names) > 1
     for name in names:
         assert as_user("root", is_closed_before_older_connection, f"\0{name}"), name

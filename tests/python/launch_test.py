@@ -94,7 +94,7 @@ def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
         secret = first.invitation().partition("@")[0]
         assert secret not in pathlib.Path(f"/proc/{second.process.pid}/cmdline").read_text()
         first.process.send_signal(number)
-        assert "no file at saved.pt" in first.finish(128 + number)
+        assert "saved.pt does not exist" in first.finish(128 + number)
         assert second.process.wait(job.TIMEOUT_S) > 0
     output = second.output
     assert re.search("the first machine has stopped the job|machine 0 .* has been stopped", output)

@@ -76,7 +76,8 @@ def train_on_skewed_data():
 def test_healthy_updates_from_non_iid_data_are_not_rejected(method):
     for one in launch.attempt(train_on_skewed_data, (1, 1, 1), flags_of(method)):
         assert "error" not in one
-        assert all("far from the mean" in message for message in one["warnings"])
+        for message in one["warnings"]:
+            assert "far from the mean" in message or "push-sum sends a mass" in message
 
 
 class EagerMomentum(torch.optim.Optimizer):

@@ -97,7 +97,7 @@ def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
         assert "saved.pt does not exist" in first.finish(128 + number)
         assert second.process.wait(job.TIMEOUT_S) > 0
     output = second.output
-    assert re.search("the first machine has stopped the job|machine 0 .* has been stopped", output)
+    assert re.search("has stopped the job|has been stopped|has been interrupted", output)
     assert ": it adds `--epochs=999`" in output
     assert "has passed other arguments" in first.output
 

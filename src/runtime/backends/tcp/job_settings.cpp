@@ -37,6 +37,17 @@ void separate_instances(JobSettings& settings) {
   if (*settings.instance_index > 0) settings.identity.job += fmt::format(" ({})", *settings.instance_index);
 }
 
+void resolve_min_ranks(JobSettings& settings) {
+  if (settings.min_ranks < 0)
+    settings.min_ranks = settings.identity.size > 2 ? settings.identity.size / 2 + 1 : 0;
+  const Environment& variables = settings.environment;
+  if (settings.min_ranks > 0 && variables("TACIT_LAUNCH") && variables("TACIT_MIN_RANKS") == "0")
+    fail(
+        "min_ranks has no effect, because the launcher stops all ranks after a failure; use `tacit launch "
+        "--min-ranks {}`",
+        settings.min_ranks);
+}
+
 }  // namespace
 
 JobSettings parse_job_settings(Args& args) {
@@ -88,13 +99,7 @@ JobSettings parse_job_settings(Args& args) {
       has_own_address || (overrides.rank && overrides.size) ? std::nullopt : variables("TACIT_GATEWAY");
   settings.identity = resolve_identity(overrides, variables, settings.rendezvous.empty() && !gateway);
   if (!settings.rendezvous.empty()) settings.identity.master = overrides.master;
-  if (settings.min_ranks < 0)
-    settings.min_ranks = settings.identity.size > 2 ? settings.identity.size / 2 + 1 : 0;
-  if (settings.min_ranks > 0 && variables("TACIT_LAUNCH") && variables("TACIT_MIN_RANKS") == "0")
-    fail(
-        "min_ranks has no effect, because the launcher stops all ranks after a failure; use `tacit launch "
-        "--min-ranks {}`",
-        settings.min_ranks);
+  resolve_min_ranks(settings);
   if (gateway) {
     const auto network = LocalNetwork::find(*gateway, settings.identity.rank);
     if (!network) fail("the launcher that has set TACIT_GATEWAY has exited; unset that variable");

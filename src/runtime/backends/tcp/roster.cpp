@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "backends/interface.h"
+#include "base/text.h"
 #include "base/error.h"
 
 namespace tacit::tcp {

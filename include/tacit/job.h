@@ -17,6 +17,26 @@ extern "C" {
 
 typedef struct tacit_job tacit_job;
 
+/* Consecutive bytes of a model, at most a few megabytes. Any checksum serves if all ranks use the same. */
+typedef struct tacit_weight_piece {
+  unsigned long long size, checksum;
+} tacit_weight_piece;
+
+/* Access to weights of any type and on any device. The callbacks follow the rules of tacit/device.h. */
+typedef struct tacit_weights {
+  size_t struct_size; /* sizeof(tacit_weights) */
+  void* user;
+  const tacit_weight_piece* pieces; /* of the same sizes on all ranks */
+  size_t piece_count;
+  double timeout_s; /* without progress */
+  /* Copy a piece to or from host memory, which need not be aligned. */
+  int (*read)(void* user, size_t piece, void* to);
+  int (*write)(void* user, size_t piece, const void* from);
+  /* Receives the bytes that this rank has transferred and will have transferred, which are 0 while it
+   * compares the checksums. It is called after each transfer, and about every 0.1 s during a wait. */
+  int (*poll)(void* user, size_t done, size_t total);
+} tacit_weights;
+
 /* Waits until all ranks have joined, and stores the job in `*job`, or null on failure. Under `tacit launch`,
  * the first machine's flags apply. Under torchrun, `options` takes their place: null, or a JSON object with
  * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share" and "mbit". Collective. */
@@ -39,6 +59,10 @@ int tacit_job_store(tacit_job* job, int* server_socket);
 /* Makes a session communicate with the sessions of `count` ranks of the job, which include this one and all
  * make the same call. Their order gives the session's ranks. Otherwise like tacit_set_network. */
 int tacit_set_job(tacit_session* session, tacit_job* job, const int* ranks, size_t count);
+
+/* Copies the weights of the first of `count` ranks to the others, which include this one and all make the
+ * same call. Sends only the pieces whose checksums differ, and returns 1 if there are any, or else 0. */
+int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_weights* weights);
 
 /* Returns TACIT_ERROR_PEER_LOST as soon as any rank has failed, or TACIT_OK after `timeout_s`. */
 int tacit_job_check(tacit_job* job, double timeout_s);

@@ -68,16 +68,20 @@ def test_enums_match(name, mirror):
         ("tacit_rows", _callbacks.Rows),
         ("tacit_weight_decay", _callbacks.WeightDecay),
         ("tacit_pass", _callbacks.Pass),
+        ("tacit_weight_piece", _callbacks.WeightPiece),
     ],
 )
 def test_structs_match(name, mirror):
     assert re.findall(r"(\w+)[,;]", body_of(name)) == [field for field, _ in mirror._fields_]
 
 
-def test_callbacks_match():
-    declared = re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of("tacit_storage"))
+@pytest.mark.parametrize(
+    "name, mirror", [("tacit_storage", _callbacks.Storage), ("tacit_weights", _callbacks.Weights)]
+)
+def test_callbacks_match(name, mirror):
+    declared = re.findall(r"\(\*(\w+)\)\(([^)]*)\)", body_of(name))
     assert [(field, arguments.count(",") + 1) for field, arguments in declared] == [
         (field, len(kind._argtypes_))
-        for field, kind in _callbacks.Storage._fields_
+        for field, kind in mirror._fields_
         if hasattr(kind, "_argtypes_")
     ]

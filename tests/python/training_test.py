@@ -120,6 +120,32 @@ def test_parallel_matches_ddp(machines, flags, skips_sync):
         assert own == pytest.approx(reference, abs=1e-5)
 
 
+def wrap_different_models():
+    """Return the tensors for which DDP's constructor has not given this rank rank 0's bytes."""
+
+    def create(seed):
+        torch.manual_seed(seed)
+        module = nn.Linear(3000, 3000)  # takes several messages
+        module.frozen = nn.Parameter(torch.randn(5, 3, dtype=torch.float64).T, requires_grad=False)
+        module.register_buffer("bits", torch.randint(-(2**62), 2**62, (7,)))
+        module.register_buffer("mask", torch.rand(101) < 0.5)
+        module.register_buffer("special", torch.tensor([-0.0, torch.nan, seed]).half())
+        module.register_buffer("empty", torch.zeros(0))
+        return module
+
+    actual = DistributedDataParallel(create(dist.get_rank())).module.state_dict()
+    return [
+        name
+        for name, expected in create(0).state_dict().items()
+        if actual[name].numpy().tobytes() != expected.numpy().tobytes()
+    ]
+
+
+def test_the_initial_weights_of_any_type_are_copied_bitwise():
+    ranks = launch.attempt(wrap_different_models, (1, 2, 1))
+    assert launch.results_of(ranks) == 4 * [[]]
+
+
 def gan(steps):
     """The generator's graph outlives the discriminator's step, and it steps half as often."""
     torch.manual_seed(0)

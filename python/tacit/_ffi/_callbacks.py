@@ -1,4 +1,4 @@
-"""Mirrors the callback structs of include/tacit/device.h.
+"""Mirrors the callback structs of include/tacit/device.h and job.h.
 
 Also passes exceptions and signals across the library.
 """
@@ -127,7 +127,7 @@ def wait_callback(on_wait: Callable[[], None]) -> object:
     """Return an interrupt callback that interrupts if a signal handler or `on_wait` raises."""
 
     def poll() -> None:
-        _run_deferred_handlers()
+        run_deferred_handlers()
         on_wait()
 
     return _native.InterruptCallback(_guarded(poll))
@@ -145,6 +145,23 @@ class Storage(_Callbacks):
         ("synchronize", _callback()),
         ("run_pass", _callback(ctypes.POINTER(Pass))),
         ("checksum", _callback(_size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
+    ]
+
+
+class WeightPiece(ctypes.Structure):
+    _fields_ = [("size", ctypes.c_ulonglong), ("checksum", ctypes.c_ulonglong)]
+
+
+class Weights(_Callbacks):
+    _fields_ = [
+        ("struct_size", _size),
+        ("user", _pointer),
+        ("pieces", ctypes.POINTER(WeightPiece)),
+        ("piece_count", _size),
+        ("timeout_s", ctypes.c_double),
+        ("read", _callback(_size, _pointer)),
+        ("write", _callback(_size, _pointer)),
+        ("poll", _callback(_size, _size)),
     ]
 
 
@@ -182,16 +199,16 @@ def deferring_signals() -> Iterator[None]:
     finally:
         for number, handler in handlers.items():
             _signal.signal(number, handler)
-        _run_deferred_handlers()
+        run_deferred_handlers()
 
 
-def _run_deferred_handlers() -> None:
+def run_deferred_handlers() -> None:
     if _deferred and threading.current_thread() is threading.main_thread():
         number, handler = _deferred.popitem()
         try:
             handler(number, None)
         finally:  # a handler left pending would run in an unrelated later call
-            _run_deferred_handlers()
+            run_deferred_handlers()
 
 
 def _poll_signals() -> Generator[int, object, None]:
@@ -204,7 +221,7 @@ def _poll_signals() -> Generator[int, object, None]:
         try:
             yield interrupted
             interrupted = 0
-            _run_deferred_handlers()
+            run_deferred_handlers()
         except GeneratorExit:
             return
         except BaseException as error:

@@ -3,11 +3,12 @@
 import ctypes
 import json
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .._errors import Error
-from ._native import EXCEPTIONS, library
+from ._callbacks import Weights, deferring_signals
+from ._native import EXCEPTIONS, check, library
 
 
 class Job:
@@ -32,6 +33,15 @@ class Job:
         server = ctypes.c_int()
         port = _check(library.tacit_job_store(self._open_handle, ctypes.byref(server)))
         return port, server.value
+
+    def copy(self, ranks: Sequence[int], weights: Weights) -> bool:
+        """Call `tacit_job_copy`. Only the thread that runs the sessions may do so."""
+        members = (ctypes.c_int * len(ranks))(*ranks)
+        with deferring_signals():
+            result = library.tacit_job_copy(
+                self._open_handle, members, len(ranks), ctypes.byref(weights)
+            )
+            return bool(check(result))
 
     def check(self, timeout_s: float) -> None:
         _check(library.tacit_job_check(self._open_handle, timeout_s))

@@ -161,6 +161,7 @@ def _load() -> ctypes.CDLL:
         "job_describe": (),
         "job_connect": (integer, text),
         "job_store": (pointer,),
+        "job_copy": (pointer, size, pointer),
         "job_check": (real,),
         "job_abort": (text,),
         "job_end": (),

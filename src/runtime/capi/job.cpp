@@ -6,12 +6,17 @@
 #include <nlohmann/json.hpp>
 #include <thread>
 
+#include "backends/process_backend.h"
 #include "backends/tcp/local_sockets.h"
 #include "base/error.h"
 #include "base/system.h"
 #include "base/text.h"
+#include "capi/bound_tensors.h"
+#include "capi/callback_backend.h"
+#include "capi/socket_network.h"
 #include "capi/status.h"
 #include "session/script_options.h"
+#include "session/weight_copy.h"
 
 namespace tacit {
 namespace {
@@ -132,6 +137,41 @@ void open_job(tacit_job& job, const char* options) {
   job.description = describe_job(network);
 }
 
+void check_callback(const char* name, int result) {
+  if (result != 0) fail<ErrorKind::callback>("tacit_weights.{} failed", name);
+}
+
+bool copy_weights(ProcessBackend& backend, const tacit_weights& weights) {
+  std::size_t done = 0;
+  std::size_t total = 0;
+  const auto poll = [&] { check_callback("poll", weights.poll(weights.user, done, total)); };
+  const auto read = [&](std::size_t piece, std::span<std::byte> to) {
+    check_callback("read", weights.read(weights.user, piece, to.data()));
+  };
+  const auto write = [&](std::size_t piece, std::span<const std::byte> from) {
+    check_callback("write", weights.write(weights.user, piece, from.data()));
+  };
+  const auto on_progress = [&](std::size_t new_done, std::size_t new_total) {
+    done = new_done;
+    total = new_total;
+    poll();
+  };
+  backend.set_poll_callback(poll);
+  backend.rendezvous({});
+  try {
+    long round = 0;
+    const bool have_differed = WeightCopier(backend.open_engine(), round)
+                                   .run({.pieces = {weights.pieces, weights.piece_count},
+                                         .read = read,
+                                         .write = write,
+                                         .on_progress = on_progress});
+    backend.close_engine();
+    return have_differed;
+  } catch (...) {
+    backend.abandon_engine(nullptr);
+  }
+}
+
 }  // namespace
 }  // namespace tacit
 
@@ -157,6 +197,17 @@ int tacit_job_store(tacit_job* job, int* server_socket) {
     const auto [port, socket] = job->member->store();
     *server_socket = socket;
     return port;
+  });
+}
+
+int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_weights* weights) {
+  return tacit::guarded(TACIT_ERROR_OTHER, [&] {
+    const tacit_weights own = tacit::copy_versioned(*weights);
+    if (own.read == nullptr || own.write == nullptr || own.poll == nullptr)
+      tacit::fail<tacit::ErrorKind::invalid_argument>("tacit_weights: the callbacks must not be null");
+    tacit::SocketNetwork sockets(*job->member, job->rank, {ranks, count});
+    const auto backend = tacit::make_callback_backend(sockets.callbacks(), own.timeout_s);
+    return tacit::copy_weights(dynamic_cast<tacit::ProcessBackend&>(*backend), own) ? 1 : 0;
   });
 }
 

@@ -62,6 +62,14 @@ void Replica::average_parameters(Parameters& parameters) {
   }
 }
 
+void Replica::average_segments(double weight) {
+  for (std::size_t first = 0; first < size_; first += staging_.size) {
+    const Buffer segment = fetch_segment(first);
+    all_reduce(segment, {}, weight);
+    storage_.put(Role::parameters, first, segment);
+  }
+}
+
 // Variances are averaged as second moments, which includes the spread of the ranks' means. A bad batch
 // leaves a rank's statistics non-finite, although its update is discarded.
 void Replica::average_statistics() {
@@ -72,16 +80,26 @@ void Replica::average_statistics() {
   storage_.put(Role::statistics, 0, statistics_);
 }
 
-void Replica::broadcast(int source, bool receive) {
-  const auto send_if_different = [&](Role role, std::size_t first, Buffer values) {
-    const auto sums = all_gather(std::array{static_cast<double>(checksum(values))});
-    if (std::ranges::count(sums, sums.front()) == std::ssize(sums)) return;
-    all_reduce(values, {}, engine_.rank() == source ? 1 : 0);
-    if (receive) storage_.put(role, first, values);
+void Replica::copy_model(int source, bool receive, bool with_statistics) {
+  std::vector<tacit_weight_piece> pieces;
+  const auto add = [&](Buffer values) { pieces.push_back({values.size * sizeof(float), checksum(values)}); };
+  for (std::size_t first = 0; first < size_; first += staging_.size) add(fetch_segment(first));
+  const std::size_t statistics_piece = pieces.size();
+  if (with_statistics && statistics_.size > 0) add(fetch_statistics());
+
+  const auto read = [&](std::size_t piece, std::span<std::byte> to) {
+    const Buffer values =
+        piece == statistics_piece ? fetch_statistics() : fetch_segment(piece * staging_.size);
+    std::ranges::copy(std::as_bytes(values.span()), to.begin());
   };
-  for (std::size_t first = 0; first < size_; first += staging_.size)
-    send_if_different(Role::parameters, first, fetch_segment(first));
-  if (statistics_.size > 0) send_if_different(Role::statistics, 0, fetch_statistics());
+  const auto write = [&](std::size_t piece, std::span<const std::byte> from) {
+    const Buffer values =
+        piece == statistics_piece ? statistics_ : staging_.slice(0, from.size() / sizeof(float));
+    std::ranges::copy(from, std::as_writable_bytes(values.span()).begin());
+    if (piece == statistics_piece) return storage_.put(Role::statistics, 0, values);
+    storage_.put(Role::parameters, piece * staging_.size, values);
+  };
+  copier_.run({.pieces = pieces, .source = source, .receives = receive, .read = read, .write = write});
 }
 
 std::uint32_t Replica::checksum(Buffer buffer, std::uint32_t before) {
@@ -109,15 +127,17 @@ bool Replica::reconcile(double weight) {
       const auto agrees = [&](const auto& rank) { return rank[0] > 0 && rank[1] == candidate[1]; };
       return 2 * std::ranges::count_if(ranks, agrees) > contributors;
     });
-    if (majority != ranks.end()) weight = engine_.rank() == majority - ranks.begin() ? 1 : 0;
-    // The node's buffers have been freed. Working on a copy keeps a lost peer from leaving a partial average.
-    const Snapshot copy = snapshot();
-    for (std::size_t first = 0; first < size_; first += staging_.size) {
-      const Buffer segment = fetch_segment(first);
-      all_reduce(segment, {}, finite ? weight : 0);
-      ops::copy(segment, copy.parameters.slice(first, segment.size));
+    const Snapshot own = snapshot();  // the node's buffers have been freed
+    try {
+      if (majority != ranks.end()) {
+        copy_model(static_cast<int>(majority - ranks.begin()), /*receive=*/true, /*with_statistics=*/false);
+      } else {
+        average_segments(finite ? weight : 0);
+      }
+    } catch (...) {  // a lost peer must not leave a partial result
+      restore(own);
+      throw;
     }
-    restore(copy);
   }
   if (differ_in(2)) average_statistics();
   std::set<double> contributed;

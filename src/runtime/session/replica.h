@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "method/parameters.h"
+#include "session/weight_copy.h"
 
 namespace tacit {
 
@@ -43,7 +44,7 @@ class Replica {
   void average_statistics();
   // Collective: copies the model of `source` to the ranks that pass `receive`. Sends only the segments whose
   // checksums differ.
-  void broadcast(int source, bool receive = true);
+  void broadcast(int source, bool receive = true) { copy_model(source, receive, /*with_statistics=*/true); }
   // Collective: makes all ranks' models bitwise identical. Copies the parameters that a majority of the
   // contributing ranks hold, or else averages them by `weight`. Statistics are averaged with equal weights.
   // Sends no parameters if they are identical already. Returns whether the contributing ranks have differed.
@@ -55,6 +56,8 @@ class Replica {
   std::vector<int> repair(Health health);
 
  private:
+  void copy_model(int source, bool receive, bool with_statistics);
+  void average_segments(double weight);
   // Returns the segment of the parameters that starts at `first`, in the staging buffer.
   Buffer fetch_segment(std::size_t first);
   Buffer fetch_statistics();
@@ -65,6 +68,7 @@ class Replica {
   const std::size_t size_;  // of the parameters
   Buffer staging_, statistics_;
   long round_ = 1 << 20;  // after the rounds of the resynchronization, which uses the same channel
+  WeightCopier copier_{engine_, round_};
 };
 
 }  // namespace tacit

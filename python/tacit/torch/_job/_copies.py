@@ -1,5 +1,6 @@
 """Copies weights and files from the first site to the others, unless they have them already."""
 
+import ctypes
 import functools
 import hashlib
 import itertools
@@ -12,7 +13,8 @@ from typing import NamedTuple
 
 import torch
 
-from ..._errors import ConfigError, inform
+from ..._errors import ConfigError, PeerLostError, inform
+from ..._ffi._callbacks import WeightPiece, Weights, run_deferred_handlers
 from .._replica import _shards
 from .._replica._checksums import checksum
 from ._collectives import Collectives
@@ -47,52 +49,92 @@ class _Meter:
         self._reports = total > 0 and any(ranks[0] == network.rank for ranks in network.machines)
         self._subject = subject
         self._total = total
-        self._done = 0
+        self.done = 0
         self._next_s = 0.0
         self._reported = ""
         self.add(0)
 
     def add(self, size: int) -> None:
-        self._done += size
-        progress = f"{self._done / 1e6:,.1f} of {self._total / 1e6:,.1f} MB"
-        is_due = time.monotonic() > self._next_s or self._done == self._total
+        self.done += size
+        progress = f"{self.done / 1e6:,.1f} of {self._total / 1e6:,.1f} MB"
+        is_due = time.monotonic() > self._next_s or self.done == self._total
         if self._reports and is_due and progress != self._reported:
             self._next_s = time.monotonic() + _PROGRESS_S
             self._reported = progress
             inform(f"copying {self._subject} from the first machine: {progress}")
 
 
+class _Pieces:
+    """Implements `tacit_weights`."""
+
+    def __init__(self, collectives: Collectives, tensors: Sequence[torch.Tensor]) -> None:
+        self._collectives = collectives
+        self._pieces = [
+            rows
+            for tensor in tensors
+            for rows in torch.atleast_1d(tensor).chunk(1 + tensor.nbytes // _PIECE_BYTES)
+        ]
+        self._meter: _Meter | None = None
+
+    def copy(self, ranks: list[int]) -> bool:
+        """Copy them from the first of some ranks to the others, and return whether any differed."""
+        network = self._collectives.network
+        if network.rank not in ranks or len(ranks) == 1:
+            return False
+        described = [WeightPiece(one.nbytes, checksum(one)) for one in self._pieces]
+        weights = Weights(self)
+        weights.pieces = (WeightPiece * len(described))(*described)
+        weights.piece_count = len(described)
+        weights.timeout_s = max(self._collectives.timeout_s, _STALL_S)
+        try:
+            return network.job.copy(ranks, weights)
+        except PeerLostError:
+            network.await_cause()
+            raise
+
+    def read(self, index: int, address: int) -> None:
+        piece = self._pieces[index]
+        _memory_at(address, piece.nbytes)[:] = pack([piece])
+
+    def write(self, index: int, address: int) -> None:
+        piece = self._pieces[index]
+        unpack(bytearray(_memory_at(address, piece.nbytes)), [piece])
+
+    def poll(self, done: int, total: int) -> None:
+        run_deferred_handlers()
+        self._collectives.network.check()
+        if total:
+            self._meter = self._meter or _Meter(self._collectives, "the weights that differ", total)
+            self._meter.add(done - self._meter.done)
+
+
 def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> bool:
     """Give each rank the tensors of its counterpart on the first site. Collective.
 
-    Return whether any differed.
+    Return whether any differed. Tensors that are not sharded cross each link once.
     """
     network = collectives.network
-    ranks = list(range(network.size))
+    site = network.sites[network.site]
     if any(hasattr(tensor, "device_mesh") for tensor in tensors):
-        index = network.sites[network.site].index(network.rank)
-        ranks = [site[index] for site in network.sites]
+        counterparts = [ranks[site.index(network.rank)] for ranks in network.sites]
+        stages = [counterparts]
+    else:
+        counterparts = list(range(network.size))
+        stages = [[ranks[0] for ranks in network.sites], site]
     tensors = [_shards.local(tensor).detach() for tensor in tensors]
     layout = _digest([(one.shape, one.dtype) for one in tensors])
-    sums = list(map(checksum, tensors))
-    states = collectives.gather("a comparison of the weights", [layout, _digest(sums)], ranks)
-    if any(other_layout != layout for other_layout, _ in states):
-        raise _different_models(collectives, tensors, ranks)
-    if states.count(states[0]) == len(states):
-        return False
-    by_tensor = zip(*collectives.gather("a comparison of the tensors", sums, ranks))
-    different = [tensor for tensor, values in zip(tensors, by_tensor) if len(set(values)) > 1]
-    meter = _Meter(collectives, "the weights that differ", sum(one.nbytes for one in different))
-    timeout_s = max(collectives.timeout_s, _STALL_S)
-    transfer = functools.partial(collectives.run, ranks=ranks, timeout_s=timeout_s)
-    for bucket in _buckets(different):
-        payload = transfer(
-            "the copy of the weights", pack(bucket if network.rank == ranks[0] else [])
-        )
-        unpack(payload, bucket)
-        meter.add(len(payload))
-    transfer("the end of the copy of the weights")  # the sender is ahead by what it has buffered
-    return True
+    if len(set(collectives.gather("a comparison of the weights", layout, counterparts))) > 1:
+        raise _different_models(collectives, tensors, counterparts)
+    pieces = _Pieces(collectives, [one for one in tensors if one.numel()])
+    differed = False
+    for ranks in stages:  # only the ranks that transfer weights limit their waits
+        own = pieces.copy(ranks)
+        differed |= any(collectives.gather("the copy of the weights", own, timeout_s=math.inf))
+    return differed
+
+
+def _memory_at(address: int, size: int) -> memoryview:
+    return memoryview((ctypes.c_char * size).from_address(address)).cast("B")
 
 
 def _different_models(
@@ -230,16 +272,3 @@ def _has_file(file: _File) -> bool:
 
 def _digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
-
-
-def _buckets(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Split and group tensors into messages of a few megabytes."""
-    bucket: list[torch.Tensor] = []
-    for tensor in tensors:
-        for rows in torch.atleast_1d(tensor).chunk(1 + tensor.nbytes // _PIECE_BYTES):
-            bucket.append(rows)
-            if sum(one.nbytes for one in bucket) >= _PIECE_BYTES:
-                yield bucket
-                bucket = []
-    if bucket:
-        yield bucket

@@ -100,6 +100,23 @@ TEST(LaunchMachines, DoNotRestartOnceOneHasFinished) {
   EXPECT_THAT(first.err(), HasSubstr("another machine has finished"));
 }
 
+TEST(LaunchMachines, RestartOnceAllElasticRanksAreLost) {
+  const std::string script =
+      "echo start $TORCHELASTIC_RESTART_COUNT; exit $((1 - TORCHELASTIC_RESTART_COUNT))";
+  First first({"--nnodes", "2", "--min-ranks", "1", "--max-restarts", "1"}, script);
+  LauncherProcess other({}, script, first.invitation());
+  for (LauncherProcess* machine : std::vector<LauncherProcess*>{&first, &other}) {
+    EXPECT_EQ(machine->code(), 0) << machine->err();
+    EXPECT_THAT(machine->lines_after("start "), ElementsAre("0", "1"));
+  }
+}
+
+TEST(LaunchMachines, AcceptAnIpv6AddressInBrackets) {
+  LauncherProcess first(
+      {"--nnodes", "2", "--master-addr", "[::1]", "--master-port", std::to_string(free_port())}, "true");
+  EXPECT_TRUE(first.has_written("@[::1]:")) << first.err();
+}
+
 // Three machines that train, of which any one may continue alone.
 class ElasticMachines : public testing::Test {
  protected:

@@ -86,6 +86,15 @@ TEST(LaunchShutdown, ForwardsUserSignalsWithoutStopping) {
   EXPECT_EQ(job.lines_after("two").size(), 2U);
 }
 
+// The signal arrives together with the failure of the rank.
+TEST(LaunchShutdown, LosesNoSignalBetweenRestarts) {
+  for (int attempt = 0; attempt < 10; ++attempt) {
+    LauncherProcess job(ranks(1, {"--max-restarts", "1000000"}), "sleep 300 & kill -TERM $PPID; exit 1");
+    EXPECT_NE(job.code(), 0);
+    EXPECT_THAT(job.err(), testing::Not(HasSubstr("restarting")));
+  }
+}
+
 TEST(LaunchShutdown, KillsOnSecondInterrupt) {
   LauncherProcess job(ranks(2), ignores_signals);
   const auto pids = job.pids(6);

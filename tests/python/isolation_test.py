@@ -71,8 +71,16 @@ def source_port_of_clients(port):
     return next((int(row[1].partition(":")[2], 16) for row in rows if row[2] == server), None)
 
 
+def can_listen_on_ipv6(port):
+    """Return whether a client that resolves `localhost` could be led to this process."""
+    with contextlib.suppress(OSError), socket.create_server(("::1", port), family=socket.AF_INET6):
+        return True
+    return False
+
+
 def attack_store():
     port = int(os.environ["MASTER_PORT"])
+    assert not as_user("nobody", can_listen_on_ipv6, port)
     store = dist.TCPStore("127.0.0.1", port)
     store.set("secret", "weights")
     for user, is_allowed in ("nobody", False), ("root", True):

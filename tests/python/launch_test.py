@@ -22,6 +22,7 @@ import launch
 from launch import EXAMPLE, LAUNCH, ROOT, Machine, free_port, local_job
 from tacit.torch._intercept._training import Training
 from tacit.torch._job import _copies
+from tacit.torch._job._network import Network
 from tacit.torch._launch import _rank
 from tacit.torch._launch._script import Script
 from training import machine, make_model, make_optimizer, rank, train, values_of
@@ -437,6 +438,21 @@ def test_torchrun_starts_sites(tmp_path):
         assert "tacit: 15 steps" in first.finish()
 
 
+@pytest.mark.full
+def test_torchrun_rejects_an_option_that_contradicts_the_first_machine(tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *local_job()]
+    variables = {"TACIT_SECRET": 64 * "a", "TACIT_PORT": str(free_port())}
+    commands = (
+        [*torchrun, f"--node-rank={index}", "-m", "tacit.run", f"--method={method}", EXAMPLE]
+        for index, method in enumerate(["local", "parallel"])
+    )
+    with (
+        Machine(tmp_path / "a", *next(commands), **variables),
+        Machine(tmp_path / "b", *next(commands), **variables) as second,
+    ):
+        assert "the first machine sets the option method" in second.finish(1)
+
+
 def run_script(path):
     Script(path, False, []).run()
     return sys.argv[-1]() is not None
@@ -555,6 +571,25 @@ def test_a_failure_on_another_machine_lets_a_rank_finish_saving(tmp_path):
         (tmp_path / "continue").touch()
         assert "the disk is full" in first.finish(1)
     assert (tmp_path / "a/saved.pt").exists()
+
+
+def fail_before_the_process_group():
+    if rank() == 1:
+        raise OSError("there is no data")
+    torch.distributed.init_process_group("gloo")
+    torch.nn.parallel.DistributedDataParallel(make_model())
+
+
+def start_with_a_failure():
+    try:
+        _rank.run_in_job(Network({}), fail_before_the_process_group)
+    except Exception as error:
+        return str(error)
+
+
+def test_a_failure_before_the_process_group_reaches_the_other_machines():
+    for message in launch.run_ranks(start_with_a_failure, (1, 1)):
+        assert "there is no data" in message
 
 
 FORKING_SCRIPT = """

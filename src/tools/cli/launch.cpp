@@ -368,6 +368,9 @@ void add_launch_command(CLI::App& program) {
       "  other$  TACIT_INVITATION=... tacit launch train.py --lr 3e-4\n"
       "Or by a program:\n"
       "  tacit launch --nproc-per-node 4 --no-python tacit run --backend tcp");
+  app.add_option("script")  // only for the help; see split_launch_args()
+      ->description("The script or program, followed by its arguments")
+      ->expected(0, -1);
   app.add_option("--join", flags.join,
                  "Join another machine's job with its invitation, or a file that contains it (default: "
                  "TACIT_INVITATION)");

@@ -378,8 +378,8 @@ class Training:
         """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
         if self._loads and self.ranks.rank == 0:
             warn(
-                "the weights that this site has loaded differ from another site's, so all continue "
-                "from rank 0's. That suits a new run, unless they resume at different steps. "
+                "the weights that this site has loaded differ from another site's, so tacit has "
+                "copied rank 0's. That suits a new run, but not one that resumes. "
                 f"{_SHARE_HINT}"
             )
 

@@ -580,7 +580,7 @@ def questionable(case):
         ("large", "with 0.04 MB per step"),
         ("buffers", "each site keeps its own"),
         ("far", "far from the mean"),
-        ("load", "resume at different steps"),
+        ("load", "not one that resumes"),
     ],
 )
 def test_warns_once(case, message):

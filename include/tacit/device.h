@@ -91,10 +91,14 @@ typedef struct tacit_pass {
   size_t weight_decay_count;
   float factor, decay, lead, share, keep;
   size_t sample_stride, sample_count;
+  double mean_norm; /* an estimate of the length of `mean`, which is equal on all ranks */
   /* The results, which are zero on entry. */
   float* samples;      /* the elements of the change at multiples of `sample_stride` */
   double squared_norm; /* of the change */
   double queued_s;     /* the time for which the pass has waited for earlier work on a device */
+  /* Nonzero if TACIT_PASS_SEND has left out some of `mean`, because the caller has overwritten those weights.
+   * The session then drops any earlier updates that it still holds. */
+  int is_overwritten;
 } tacit_pass;
 
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their

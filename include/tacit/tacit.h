@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 14
+#define TACIT_ABI 15
 
 typedef struct tacit_session tacit_session;
 
@@ -112,7 +112,8 @@ typedef enum tacit_method_flag {
   TACIT_METHOD_GRADIENTS = 2,       /* it reads gradients */
   TACIT_METHOD_LOSS = 4,            /* its schedule adapts to the loss */
   TACIT_METHOD_OPTIMIZER_STATE = 8, /* it averages or resets the optimizer's state */
-  TACIT_METHOD_RUN_LENGTH = 16      /* it needs the setting `steps`, given the current `steps_per_epoch` */
+  TACIT_METHOD_RUN_LENGTH = 16,     /* it needs the setting `steps`, given the current `steps_per_epoch` */
+  TACIT_METHOD_EQUAL_WEIGHTS = 32   /* it accepts the setting `equal_weights` */
 } tacit_method_flag;
 
 /* ---- Library ---- */
@@ -144,10 +145,14 @@ int tacit_open(const char* method, tacit_session** session);
  *   state_count          Number of TACIT_OPTIMIZER_STATE lists that the caller can bind, such as 2 for Adam.
  *   adaptive_optimizer   1 if the optimizer normalizes gradients, as Adam does. `auto` then trains faster.
  *                        With AdamW, also call tacit_set_weight_decay.
- *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
- *   guard                0 accepts non-finite and outlier updates.
- *   threads              Threads that compress and apply updates in host memory. Default: 1.
- *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
+ *   equal_weights        1 if all ranks must compute their gradients at the same weights, as for a loss over
+ *                        features that they exchange. `auto` then waits for a round after every step.
+ *   optimizers_differ    1 if the ranks' optimizers have different states, as after an earlier session.
+ * `auto` then never averages gradients, which would not keep the weights equal. embeddings           Names of
+ * the parameters whose rows are looked up, as by token; one per line. guard                0 accepts
+ * non-finite and outlier updates. threads              Threads that compress and apply updates in host
+ * memory. Default: 1. require.NAME         Any text that must be equal on all ranks, such as a checksum of
+ * frozen weights.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 

@@ -92,9 +92,11 @@ class Pass(ctypes.Structure):
         ("keep", ctypes.c_float),
         ("sample_stride", _size),
         ("sample_count", _size),
+        ("mean_norm", ctypes.c_double),
         ("samples", _pointer),
         ("squared_norm", ctypes.c_double),
         ("queued_s", ctypes.c_double),
+        ("is_overwritten", _int),
     ]
 
 

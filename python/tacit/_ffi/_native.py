@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 14
+ABI = 15
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -72,6 +72,7 @@ class MethodFlag(enum.IntFlag):
     LOSS = 4
     OPTIMIZER_STATE = 8
     RUN_LENGTH = 16
+    EQUAL_WEIGHTS = 32
 
 
 class Tensor(ctypes.Structure):

@@ -37,6 +37,8 @@ struct tacit_session {
   std::optional<tacit::ExternalLoop> loop;
   std::string stats;
   std::string embeddings;
+  bool needs_equal_weights = false;
+  bool optimizers_differ = false;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
   std::optional<double> timeout_s;
   std::optional<tacit_network> network;
@@ -117,6 +119,8 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
     return settings.config_entries.push_back({key.substr(prefix.size()), value});
   if (key == "state_count") return parse_count(key, value, settings.optimizer_states);
   if (key == "adaptive_optimizer") return parse_flag(key, value, settings.adaptive_optimizer);
+  if (key == "equal_weights") return parse_flag(key, value, session.needs_equal_weights);
+  if (key == "optimizers_differ") return parse_flag(key, value, session.optimizers_differ);
   if (key == "threads") {
     parse_count(key, value, settings.threads);
     if (settings.threads == 0) fail("threads must be at least 1, got '{}'", value);
@@ -203,6 +207,24 @@ void create_backend(tacit_session& session) {
   session.backend = previous && idle().spec == text ? previous : tacit::process_backends().make(text);
 }
 
+tacit::Method method_of(const tacit_session& session) {
+  return tacit::make_method(session.settings.recipe, [](const auto&) { return nullptr; });
+}
+
+// Passes on the settings that limit the plans of `auto`.
+void limit_schedule(tacit_session& session) {
+  if (!session.needs_equal_weights && !session.optimizers_differ) return;
+  const tacit::Method method = method_of(session);
+  if (!method.schedule->adapts_to_link) {
+    if (session.needs_equal_weights && !method.keeps_models_equal())
+      fail("equal_weights: this method lets the ranks' weights differ; use auto, or average gradients");
+    return;
+  }
+  tacit::Spec& spec = session.settings.recipe.schedule;
+  if (session.needs_equal_weights) tacit::schedules().set_argument(spec, "blocking", tacit::Value(true));
+  if (session.optimizers_differ) tacit::schedules().set_argument(spec, "gradients", tacit::Value(false));
+}
+
 void start(tacit_session& session) {
   constexpr const char* dtypes[] = {"float32", "float64", "float16", "bfloat16"};
   tacit::LoopSettings& settings = session.settings;
@@ -212,6 +234,7 @@ void start(tacit_session& session) {
   settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
+  limit_schedule(session);
   create_backend(session);
   for (const tacit::BoundTensor& tensor : parameters)
     settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
@@ -308,14 +331,14 @@ int tacit_generation(const tacit_session* session) {
 
 int tacit_method_flags(const tacit_session* session) {
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    const tacit::Method method =
-        tacit::make_method(session->settings.recipe, [](const auto&) { return nullptr; });
+    const tacit::Method method = method_of(*session);
     const tacit::Horizon known{.steps_per_epoch = session->settings.steps_per_epoch};
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
            (method.reads_gradients() ? TACIT_METHOD_GRADIENTS : 0) |
            (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
            (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0) |
-           (method.schedule->depends_on_run_length(known) ? TACIT_METHOD_RUN_LENGTH : 0);
+           (method.schedule->depends_on_run_length(known) ? TACIT_METHOD_RUN_LENGTH : 0) |
+           (method.schedule->adapts_to_link || method.keeps_models_equal() ? TACIT_METHOD_EQUAL_WEIGHTS : 0);
   });
 }
 

@@ -194,5 +194,21 @@ void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum) {
   HWY_DYNAMIC_DISPATCH(AddBlocks)(term, first, sum);
 }
 
+double estimate_squared_norm(const tacit_sparse_term& term) {
+  const SparseFormat format{term.group_size, term.levels};
+  const std::size_t block_bytes = format.bytes(format.block_size());
+  const auto* block = static_cast<const std::byte*>(term.data);
+  double sum = 0;
+  for (std::size_t first = 0; first < term.size; first += format.block_size()) {
+    std::uint16_t upper_half = 0;
+    std::memcpy(&upper_half, block + first / format.block_size() * block_bytes, sizeof upper_half);
+    const double scale = std::bit_cast<float>(std::uint32_t{upper_half} << 16);
+    const std::size_t groups = format.groups_in(std::min(format.block_size(), term.size - first));
+    sum += scale * scale * static_cast<double>(groups);
+  }
+  const double multiple = term.weight * static_cast<double>(term.levels + 1) / 2;
+  return multiple * multiple * sum;
+}
+
 }  // namespace tacit::kernels
 #endif

@@ -74,8 +74,9 @@ void DivergenceCheck::check_model() {
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): a lost peer must not hide the difference
   }
   fail<ErrorKind::other>(
-      "the shared models differ{}: {}. This points to a hardware fault or a bug. Test the machines, and "
-      "resume all of them from one checkpoint",
+      "the shared models differ{}: {}. Unless the program changes its weights differently on each "
+      "rank, this points to a hardware fault or a bug. Test the machines, and resume all of them from one "
+      "checkpoint",
       location, groups);
 }
 

@@ -25,7 +25,7 @@ constexpr const char* invitation_variable = "TACIT_INVITATION";
 struct LaunchFlags {
   launch::Settings settings;
   tcp::JobOptions options;
-  std::string machines = "1", join, master_address, endpoint, local_address;
+  std::string machines = "1", join, master_address, endpoint, local_address, state_location;
   std::optional<int> position, port;
   bool is_module = false, is_native = false;
   const CLI::App* app = nullptr;
@@ -65,6 +65,7 @@ std::vector<std::string> rank_command(const LaunchFlags& flags) {
     fail("launch: the script {} does not exist", words.front());
   if (words.size() == 1 || words[1] != "--") words.insert(words.begin() + 1, "--");
   if (flags.is_module) words.insert(words.begin(), "-m");
+  if (!flags.state_location.empty()) words.insert(words.begin(), "--state-location=" + flags.state_location);
   words.insert(words.begin(), {python_interpreter(), "-u", "-m", "tacit.run"});
   return words;
 }
@@ -111,7 +112,7 @@ void reject_unused_flags(const LaunchFlags& flags) {
     }
   };
   if (flags.is_native)
-    reject({"--method", "--steps", "--steps-per-epoch", "--share", "--module"},
+    reject({"--method", "--steps", "--steps-per-epoch", "--share", "--state-location", "--module"},
            "is for a script, not for --no-python");
   if (!flags.is_native)
     reject({"--min-ranks", "--respawn"},
@@ -294,7 +295,8 @@ void add_torchrun_flags(CLI::App& app, LaunchFlags& flags) {
   app.add_option("--rdzv-backend,--rdzv_backend")->group("");
 }
 
-void add_script_flags(CLI::App& app, tcp::JobOptions& options) {
+void add_script_flags(CLI::App& app, LaunchFlags& flags) {
+  tcp::JobOptions& options = flags.options;
   const auto add = [&app](const char* name, auto& value, const char* help) {
     return app.add_option(name, value, help)->group("Flags for a script");
   };
@@ -308,6 +310,9 @@ void add_script_flags(CLI::App& app, tcp::JobOptions& options) {
   add("--share", options.share,
       "Copy this file or directory from the first machine before each start; repeatable")
       ->allow_extra_args(false);
+  add("--state-location", flags.state_location,
+      "Where this machine keeps the state of `auto` (default: on the device if it fits)")
+      ->check(CLI::IsMember({"device", "host"}));
 }
 
 void add_supervision_flags(CLI::App& app, LaunchFlags& flags) {
@@ -377,7 +382,7 @@ void add_launch_command(CLI::App& program) {
   app.add_option("--mbit", flags.options.mbit, "Emulate a link by limiting each site's bandwidth, in Mbit/s")
       ->check(above_zero());
   add_torchrun_flags(app, flags);
-  add_script_flags(app, flags.options);
+  add_script_flags(app, flags);
   add_supervision_flags(app, flags);
   flags.app = &app;
 }

@@ -28,20 +28,30 @@ constexpr double update_fraction = 0.98;    // of the bytes sent; see RowWeights
 
 using Replay = std::map<long, RoundPlan>;  // by first step
 
+// The kinds of plan that a run excludes.
+struct Restrictions {
+  bool is_blocking;  // all nodes begin each step with the shared model
+  bool may_average_gradients;
+};
+
 class AutoState final : public ScheduleState {
  public:
-  AutoState(const Horizon& horizon, const PlanLimits& limits, Replay replay)
+  AutoState(const Horizon& horizon, const PlanLimits& limits, Restrictions restrictions, Replay replay)
       : limits_(limits),
+        is_blocking_(restrictions.is_blocking),
         replay_(std::move(replay)),
         nodes_(horizon.nodes),
         first_step_(horizon.first_step),
-        wants_probe_(nodes_ > 1 && replay_.empty()) {
+        wants_probe_(nodes_ > 1 && replay_.empty()),
+        may_average_gradients_(restrictions.may_average_gradients) {
     limits_.nodes = nodes_;
+    if (is_blocking_) limits_.max_period = 1;
   }
 
   SyncAction at(long step) override {
     if (const auto next = replay_.upper_bound(first_step_ + step); next != replay_.begin())
       plan_ = std::prev(next)->second;
+    if (is_blocking_) plan_ = {1, {plan_.message.bits, false, plan_.message.scatters}};  // of a replay
     if (is_synchronous()) return SyncAction::gradients;
     if (step < next_round_) return SyncAction::none;
     next_round_ = step + period();
@@ -52,9 +62,10 @@ class AutoState final : public ScheduleState {
   void on_probe(const LinkStats& link) override {
     wants_probe_ = false;
     link_ = link;
+    link_.overlaps = link.overlaps && !is_blocking_;
     estimate_ = LinkEstimate(link.s_per_byte);
     step_s_.fill(link.step_s);
-    LinkStats on_cpu = link;
+    LinkStats on_cpu = link_;
     on_cpu.codec_s = typical_codec_s * link.elements;
     const RoundPlanner cautious(limits_, on_cpu);
     tolerated_wait_ = synchronous_margin * cautious.slowdown(cautious.best()) - 1;
@@ -99,7 +110,7 @@ class AutoState final : public ScheduleState {
     link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
-    link_.overlaps = times.overlaps;
+    link_.overlaps = times.overlaps && !is_blocking_;
     separate_overhead(times.jitter_s);
     // revise() would ignore a small step of the link's estimate as noise.
     if (const auto plan =
@@ -114,7 +125,15 @@ class AutoState final : public ScheduleState {
   Forecast forecast() const override { return forecast_; }
   long period() const override { return plan_.period; }
   long in_flight_steps(long /*delay*/) const override { return period(); }
-  MessagePlan message_plan() const override { return plan_.message; }
+  // A loss that needs blocking rounds may begin on a plateau, which sparse updates do not leave.
+  MessagePlan message_plan() const override {
+    constexpr long dense_steps = 100;
+    constexpr double dense_bits = 1, max_growth = 16;
+    MessagePlan message = plan_.message;
+    if (is_blocking_ && replay_.empty() && next_round_ <= dense_steps)
+      message.bits = std::clamp(dense_bits, message.bits, max_growth * message.bits);
+    return message;
+  }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
 
   void serialize(Archive& base) override {
@@ -161,13 +180,14 @@ class AutoState final : public ScheduleState {
   void update_forecast() { forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_)}; }
 
   PlanLimits limits_;
+  const bool is_blocking_;
   const Replay replay_;
   const int nodes_;
   const long first_step_;
   RoundPlan plan_;
   long next_round_ = 0;
   bool wants_probe_;
-  bool may_average_gradients_ = true;
+  bool may_average_gradients_;
   double tolerated_wait_ = 0, excess_wait_ = 0;  // of synchronous training, in steps
   Forecast forecast_;
   double ratio_ = 0;  // the reason for the plan
@@ -208,8 +228,11 @@ std::unique_ptr<Schedule> make_auto(Args& args) {
                           args.integer("max_period", 1000, "Maximum period in steps", between(1, 1e9))};
   const std::string replay = args.text(
       "replay", "", "Path to a run.jsonl whose decisions are repeated instead of measuring the link");
+  const Restrictions restrictions{
+      args.flag("blocking", false, "Wait for a round after every step, so that all nodes have equal weights"),
+      args.flag("gradients", true, "Average gradients if the link is fast enough")};
   return make_schedule<AutoState>({.averages_gradients = true, .is_adaptive = true, .adapts_to_link = true},
-                                  limits, replay.empty() ? Replay() : read_plans(replay));
+                                  limits, restrictions, replay.empty() ? Replay() : read_plans(replay));
 }
 
 }  // namespace tacit::schedule

@@ -2,7 +2,8 @@
 
 Prints the CPU time of a round and that of a copy of the model, as JSON.
 
-Each site has one thread. The time is that of the whole process, so it includes the guard and TLS.
+Each site has one thread. The time is that of the whole process, so it includes the guard, TLS
+and the exchange between the shared and the own weights.
 A step only adds noise to the weights and times a copy; both are subtracted.
 """
 
@@ -17,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from model import make_model
+from tacit.torch._sync._model import SiteModel
 from tacit.torch._sync._sharded import ShardedState
 
 # All rows have weights after the warm-up.
@@ -33,6 +35,7 @@ def turn(lock):
 
 def main(lock):
     ShardedState.run = turn(lock)(ShardedState.run)
+    SiteModel.show = turn(lock)(SiteModel.show)
     dist.init_process_group("gloo")
     module = make_model()
     # Only one bias gets a gradient, so that the backward pass and the optimizer take no time.
@@ -46,16 +49,17 @@ def main(lock):
     target, steps = noise.clone(), []
 
     for step in range(WARM_UP + ROUNDS):
-        process_s, thread_s = time.process_time(), time.thread_time()
+        process_s = time.process_time()
+        optimizer.zero_grad()
+        with model.no_sync() if step else contextlib.nullcontext():  # DDP would fill its buckets
+            model().backward()
         with turn(lock), torch.no_grad():
+            thread_s = time.thread_time()
             target.copy_(noise)
             copy_s = time.thread_time() - thread_s
             for weights in others:
                 weights += noise[100 * dist.get_rank() + step :][: weights.numel()].view_as(weights)
-        script_s = time.thread_time() - thread_s
-        optimizer.zero_grad()
-        with model.no_sync() if step else contextlib.nullcontext():  # DDP would fill its buckets
-            model().backward()
+            script_s = time.thread_time() - thread_s
         optimizer.step()
         steps.append((time.process_time() - process_s - script_s, copy_s))
 

@@ -203,14 +203,17 @@ class Rounds:
 
     def __init__(self, weights: torch.Tensor, layout: Format, on_device: bool) -> None:
         ranks = Ranks([[0]], TIMEOUT_S)
+        self._weights = weights
         self._model = FlatView([weights], ranks)
         self._state = ShardedState(self._model, ranks, on_device, lambda _: torch.empty(0))
         self._layout = layout
         self._in_flight: list[Term] = []
 
-    def run(self) -> torch.Tensor:
-        """Apply the previous message, and return that of the weights' change."""
+    def run(self, change: torch.Tensor) -> torch.Tensor:
+        """Take a step, apply the previous message, and return that of the change."""
         span = self._model.span
+        self._state.local.show_own(self._model)
+        self._weights.add_(change)
         message = torch.empty(self._layout.bytes(len(span)), dtype=torch.uint8, device="cpu")
         own = [Term(span, 1, self._layout, message)]
         update = Update(
@@ -237,8 +240,7 @@ def matches_host(layout: Format, size: int, device: torch.device) -> bool:
     for on_device in (False, True):
         weights = torch.zeros_like(change)
         rounds = Rounds(weights, layout, on_device)
-        weights += change
-        results.append([rounds.run(), rounds.run(), weights])
+        results.append([rounds.run(change), rounds.run(0 * change), weights])
     return bool(weights.any()) and all(map(torch.equal, *results))
 
 
@@ -278,8 +280,8 @@ def time_round(arguments: argparse.Namespace, device: torch.device) -> float:
     copies = arguments.step_ms / 1e3 / copy_s
     print(f"A step of {arguments.step_ms:g} ms takes as long as K = {copies:.0f} model copies")
     rounds = Rounds(target, Format(100), on_device=device.type != "cpu")
-    step_s = seconds(lambda: (target.sub_(source), rounds.run()), device)
-    round_s = step_s - seconds(lambda: target.sub_(source), device)
+    step_s = seconds(lambda: rounds.run(source), device)
+    round_s = step_s - seconds(lambda: target.add_(source), device)
     print(
         f"A sparse round of {len(source):,} parameters takes {1e3 * round_s:.0f} ms, or "
         f"{round_s / copy_s:.1f} model copies"

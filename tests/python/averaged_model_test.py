@@ -78,11 +78,13 @@ def test_the_block_holds_the_mean_of_the_sites_and_restores_their_own(machines, 
         torch.testing.assert_close(average[name], own[name][leaders].mean(0))
 
 
-def test_with_auto_the_block_holds_the_shared_model_and_restores_the_ranks_own():
-    own, average = run_visits([2, 1], {"method": launch.planned({"bits": 3})})
-    initial = make_model(norm=True)[3].weight
-    mean = own["3.weight"].mean(0)
-    assert (average["3.weight"] - mean).norm() < 0.5 * (mean - initial).norm()
+def test_with_auto_the_block_changes_only_the_running_statistics():
+    for one in launch.attempt(visit_average, [2, 1], {"method": launch.planned({"bits": 3})}):
+        own, average = one["result"]
+        assert {name for name in own if own[name] != average[name]} == {
+            "1.running_mean",
+            "1.running_var",
+        }
 
 
 def test_the_block_restores_the_weights_while_auto_averages_gradients():
@@ -131,25 +133,6 @@ def visit_after_overflow():
 def test_the_block_may_follow_a_step_that_all_sites_have_skipped(method):
     flags = {"method": launch.planned({"bits": 0}) if method == "auto" else method}
     assert launch.results_of(launch.attempt(visit_after_overflow, flags=flags)) == [[-2], [-2]]
-
-
-def visit_after_edits():
-    """Return the weights in the block after a change on all ranks, and a load on rank 0 alone."""
-    module = Weights(torch.ones(1000))
-    model = DistributedDataParallel(module)
-    take_step(model, torch.optim.SGD(model.parameters()), torch.ones(1000))
-    torch.nn.init.zeros_(module.tensors[0])
-    with averaged_model():
-        pruned = module.flat().unique().tolist()
-    if rank() == 0:
-        module.load_state_dict({"tensors.0": torch.full((1000,), 7.0)})
-    with averaged_model():
-        return pruned, module.flat().unique().tolist()
-
-
-def test_with_auto_the_block_keeps_the_changes_of_the_script():
-    flags = {"method": launch.recipe("auto", schedule="every(1000)")}
-    assert launch.run(visit_after_edits, (2, 1), flags) == 3 * [[[0], [7]]]
 
 
 def fail_to_save():

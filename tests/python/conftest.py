@@ -34,7 +34,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--device",
         default="strict",
-        help="Accelerator for device_test.py, such as cuda (default: a stand-in on the CPU)",
+        help="Accelerator for the device tests, such as cuda (default: a stand-in on the CPU)",
     )
 
 
@@ -43,3 +43,20 @@ def pytest_runtest_setup(item):
         importlib.import_module("torch").cpu.Stream, "record_event"
     ):
         pytest.skip("this PyTorch cannot run fully_shard on the CPU")
+
+
+@pytest.fixture
+def device(request):
+    name = request.config.getoption("device")
+    if name == "strict" and not importlib.import_module("strict_device").IS_SUPPORTED:
+        pytest.skip("this PyTorch has no PrivateUse1 backend in Python")
+    if name != "strict" and getattr(importlib.import_module("torch"), name).device_count() < 2:
+        pytest.fail(f"these tests need two {name} devices")
+    return name
+
+
+@pytest.fixture
+def strict(device):
+    if device != "strict":
+        pytest.skip("needs the checks of the stand-in")
+    return device

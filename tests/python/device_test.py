@@ -26,27 +26,11 @@ from tacit.torch._device._kernels import TensorKernels
 from tacit.torch._device._stopwatch import Stopwatch
 from tacit.torch._device._terms import Term
 from tacit.torch._replica._ranks import Leader
+from tacit.torch._sync._model import SiteModel
 from tacit.torch._sync._sharded import ShardedState
 from training import Weights, machine, rank, take_step, values_of
 
 full = functools.partial(pytest.param, marks=pytest.mark.full)
-
-
-@pytest.fixture
-def device(request):
-    name = request.config.getoption("device")
-    if name == "strict" and not strict_device.IS_SUPPORTED:
-        pytest.skip("this PyTorch has no PrivateUse1 backend in Python")
-    if name != "strict" and getattr(torch, name).device_count() < 2:
-        pytest.fail(f"these tests need two {name} devices")
-    return name
-
-
-@pytest.fixture
-def strict(device):
-    if device != "strict":
-        pytest.skip("needs the checks of the stand-in")
-    return device
 
 
 def run(function, device, **arguments):
@@ -161,7 +145,7 @@ def save_on_the_host():
     before = module.flat()
     del model  # its reducer refers to the parameters
     with tacit.torch.averaged_model():
-        assert not torch.equal(module.cpu().flat(), before)
+        module.cpu().tensors[0].data.zero_()
     assert torch.equal(module.to(devices.current).flat(), before)
 
 
@@ -326,7 +310,7 @@ def idle_time_before_a_read():
     module = Weights(torch.zeros(1000))
     wrapper = DistributedDataParallel(module)
     take_step(wrapper, torch.optim.SGD(module.parameters()), torch.ones(1000))
-    model = training_test.parts()[0]._driver._model
+    model = training_test.parts()[0]._driver.model
 
     def wait_and_read():
         begin_s = model.idle_clock()
@@ -385,7 +369,7 @@ def trace_steps():
     steps = [""]
     trace(strict_device._Stream, "run_until", "w")
     trace(TensorKernels, "encode", "e")
-    trace(ShardedState, "read", "r")
+    trace(SiteModel, "_bound_view", "r")
     trace(ShardedState, "_change_ownership", "m", lambda state, new: new != state._ownership)
     trace(Leader, "_broadcast", "p", lambda _, data: bool(data))
     for _ in range(60):
@@ -394,15 +378,16 @@ def trace_steps():
     return steps.copy()
 
 
-def test_only_rounds_wait_for_the_device_and_only_after_they_have_encoded(strict):
+def test_a_round_waits_for_the_device_only_after_it_has_encoded(strict):
+    """Each step also waits once at its start, to find the script's edits."""
     flags = {"method": launch.planned({"bits": 1, "to": 10})}
     steps = launch.run(trace_steps, (2, 1), flags, device=strict)[0][20:]
     assert "r" not in "".join(steps), "a round has copied the model to the host"
     # A new format of the messages moves some state between the ranks, through their hosts.
     rounds = [step for step in steps if "e" in step and "m" not in step]
     assert rounds
-    assert not any("w" in step[: step.rindex("e")] for step in rounds), rounds
-    assert steps.count("") >= 25, steps
+    assert all(step[: step.rindex("e")].count("w") == 1 for step in rounds), rounds
+    assert steps.count("w") >= 25, steps
 
 
 def misuse(device):

@@ -30,14 +30,14 @@ step_s = 0.02  # the time that a rank reports for each step, however long it has
 _reserved_ports = []
 
 
-def attempt(function, machines=(1, 1), flags=None, device="cpu", **arguments):
+def attempt(function, machines=(1, 1), flags=None, device="cpu", state_location=None, **arguments):
     """Call a function as the script of machines with these numbers of ranks.
 
     `flags` are those of `tacit launch`, such as {"ranks_per_site": 1}. Return a dictionary for each
     rank, with its "result" or "error", and its "warnings".
     """
     call = {"script": job.name_of(function), "arguments": arguments, "device": device}
-    return run_ranks(run_rank, machines, flags, **call)
+    return run_ranks(run_rank, machines, flags, state_location=state_location, **call)
 
 
 def run(function, machines=(1, 1), flags=None, **arguments):
@@ -79,7 +79,9 @@ def run_ranks(function, machines, flags=None, **arguments):
     return job.run_launchers(command_lines, sum(machines), function, **arguments)
 
 
-def run_rank(script, arguments=None, device="cpu", command_line=(), options=None):
+def run_rank(
+    script, arguments=None, device="cpu", command_line=(), options=None, state_location=None
+):
     set_step_time = Session._set_step_time
     Session._set_step_time = lambda session, _: set_step_time(session, step_s)
     outcome = {}
@@ -87,7 +89,7 @@ def run_rank(script, arguments=None, device="cpu", command_line=(), options=None
         warnings.showwarning = lambda *_: None  # only tacit's count
         try:
             run_in_job(
-                Network(options or {}),
+                Network(options or {}, state_location),
                 lambda: outcome.update(result=call_in_group(script, arguments or {}, device)),
                 command_line,
             )

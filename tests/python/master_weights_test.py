@@ -83,7 +83,9 @@ def test_the_master_weights_of_a_checkpoint_match_its_model(name):
     for before, within, after in (one["result"] for one in ranks):
         master, weights = within
         assert torch.tensor(master).bfloat16().tolist() == weights
-        assert ranks[0]["result"][1] == within != before == after
+        assert ranks[0]["result"][1] == within
+        assert before == after
+        assert (within == before) == (name == "auto")
 
 
 def resume_with_other_masters():

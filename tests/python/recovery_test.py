@@ -33,9 +33,11 @@ def corrupt_second_site():
     results = []
     for first, factor in (0, 1e6), (100, torch.nan):
         train(model, optimizer, range(first, first + 40))
+        loss_of(model, first + 40).backward()
         if machine() == 1:
             model.module[2].weight.data.mul_(factor)
-        train(model, optimizer, range(first + 40, first + 100))
+        optimizer.step()
+        train(model, optimizer, range(first + 41, first + 100))
         with tacit.torch.averaged_model(), torch.no_grad():
             results.append(
                 (loss_of(model.module, 10_000, rank_of_data=0, size=500).item(), values_of(model))
@@ -123,7 +125,8 @@ def flip_a_bit():
     for step in range(220):
         take_step(model, optimizer, torch.ones(1), torch.zeros(1))
         if (rank(), step) == (1, 10):
-            parts()[0]._driver._model._state._shared.view(torch.int32)[-1] ^= 1
+            parts()[0]._driver.model.state.local.shared.view(torch.int32)[-1] ^= 1
+            model.module.tensors[1].data.view(torch.int32)[-1] ^= 1
 
 
 def test_a_flipped_bit_in_the_shared_model_fails_all_sites():

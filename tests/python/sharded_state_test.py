@@ -82,7 +82,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
     """Train with changing formats and slices.
 
     Each message returns as the next mean, sometimes in a pass of its own.
-    Return the checksums of the trained and of the shared model.
+    Return the checksums of the shared model and of the own weights.
     """
     choices = random.Random(0)
     noise = torch.Generator().manual_seed(0)
@@ -92,6 +92,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
     mean = {}
     buffers = []
     for _ in range(12):
+        state.local.show_own(model)
         change = 0.02 * torch.randn(size, generator=noise)
         model.write(model.span, model.read(model.span) + change)
         layout, slices = (
@@ -114,12 +115,9 @@ def run_random_rounds(tensors, ranks, on_device=False):
         )
         state.run(PassKind.SEND, Update.view_of(send), model)
         mean = {"mean": own, "mean_count": slices}
-    trained = list(map(whole_checksum, tensors))
-    shared = torch.zeros(size)
-    state.read(model.span, shared)
-    state.write(model.span, shared.flip(0))
-    state.load_shared(model)
-    return [trained, list(map(whole_checksum, tensors)), state.checksum(model.span[1:])]
+    shared = list(map(whole_checksum, tensors))
+    state.local.show_own(model)
+    return [shared, list(map(whole_checksum, tensors)), state.checksum(model, model.span[1:])]
 
 
 def whole_checksum(tensor):
@@ -181,7 +179,7 @@ def test_waves_are_planned_again_only_for_a_new_format():
             update = Update([term], [], 1, 1, 0, 0, 0, [], range(0))
             state.run(PassKind.SEND, update, model)
             state.run(PassKind.APPLY, update, model)
-    assert plan.call_count == 2
+    assert plan.call_count == 3  # one is for the passes without a message
 
 
 def count_collectives_of_llama_7b(group_sizes):
@@ -229,14 +227,21 @@ def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site():
         assert 0 < len(sizes) <= 40 and sum(sizes) <= max_bytes
 
 
-def test_an_error_in_a_pass_leaves_usable_weights():
+def fail_in_a_pass():
     def fail(piece):
         piece.model.zero_()
         raise MemoryError
 
-    with mock.patch.object(HostKernels, "sender", return_value=fail), pytest.raises(MemoryError):
-        run_random_rounds([weights := torch.ones(1000)], lone_rank())
-    assert (weights - 1).abs().max() < 0.2
+    model = DistributedDataParallel(Weights(torch.ones(1000)))
+    with mock.patch.object(HostKernels, "sender", return_value=fail), pytest.raises(tacit.Error):
+        take_step(model, torch.optim.SGD(model.parameters()), torch.ones(1000))
+    assert model.module.flat().eq(1).all()
+    raise ValueError("the weights are usable")
+
+
+def test_an_error_in_a_pass_leaves_usable_weights():
+    for one in launch.attempt(fail_in_a_pass, flags=launch.sparse()):
+        assert one["error"] == "the weights are usable"
 
 
 def test_an_alias_of_a_channels_last_weight_can_be_written_back():

@@ -5,6 +5,7 @@
 * The host cannot dereference `data_ptr()`.
 * A non-blocking download delivers when the host waits for it. The source of a non-blocking upload
   must not change until then.
+* An allocation fails if all live tensors would exceed `memory.limit`.
 * Like NCCL, its process group accepts only contiguous tensors on the device.
 
 Load checkpoints with `map_location="cpu"`, because PyTorch cannot allocate a storage here.
@@ -20,6 +21,7 @@ import functools
 import sys
 import threading
 import time
+import weakref
 
 import torch
 import torch.distributed as dist
@@ -194,6 +196,46 @@ def synchronize(device=None):
     current_stream(device).synchronize()
 
 
+# Memory
+
+
+class _Memory:
+    """Counts the bytes of the storages that operators have created, while there is a limit."""
+
+    def __init__(self):
+        self.limit = None
+        self.used = 0
+        self.peak = 0
+
+    def allocate(self, storage):
+        if self.limit is None:
+            return
+        if self.used + storage.nbytes() > self.limit:
+            raise torch.OutOfMemoryError(f"{NAME} is out of memory")
+        self.used += storage.nbytes()
+        self.peak = max(self.peak, self.used)
+        weakref.finalize(storage, self._free, storage.nbytes())
+
+    def _free(self, size):
+        self.used -= size
+
+
+memory = _Memory()
+
+
+def mem_get_info(device=None):
+    total = memory.limit or 1 << 40
+    return total - memory.used, total
+
+
+def memory_reserved(device=None):
+    return memory.used
+
+
+def max_memory_allocated(device=None):
+    return memory.peak
+
+
 # Operators
 
 
@@ -279,6 +321,7 @@ def _compute(operator, args, kwargs):
             return result
         original = originals.get(id(result))
         if original is None:
+            memory.allocate(result.untyped_storage())
             return _as_device(result)
         if original.shape != result.shape:
             original.set_(_as_device(result))

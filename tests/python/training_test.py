@@ -293,7 +293,7 @@ def variation(case):
     elif case == "pause" and dist.get_rank() == 0:
         time.sleep(12)  # longer than a native program's timeout for heartbeats
     train(model, optimizer, range(20, 70))
-    assert len(parts()) == 1 + (case == "unfreeze")
+    assert len(parts()) == 1 + (case == "unfreeze")  # the new optimizer has a part of its own
     return summary(model)
 
 
@@ -354,16 +354,13 @@ def train_in_epochs(case):
     """Make decisions from a metric that stops improving earlier on the second site."""
     model = DistributedDataParallel(wide_model())
     optimizer = adam(model.parameters())
-    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
     for epoch in range(8):
         train(model, optimizer, range(6))
         metric = torch.tensor(max(5.0 - epoch, 1.0 + 3 * dist.get_rank()))
         if case == "agreed stop":
             dist.all_reduce(metric, dist.ReduceOp.MAX)
         has_stalled = metric > 5 - epoch
-        if case == "plateau":
-            scheduler.step(metric)
-        elif has_stalled and case == "lr":
+        if has_stalled and case == "lr":
             optimizer.param_groups[0]["lr"] /= 2
         elif has_stalled and case == "barrier":
             dist.barrier()
@@ -372,11 +369,8 @@ def train_in_epochs(case):
     return epoch, optimizer.param_groups[0]["lr"]
 
 
-@pytest.mark.parametrize(
-    ("case", "result"), [("plateau", [7, 0.0002]), ("agreed stop", [2, 0.002])]
-)
-def test_sites_make_the_same_decisions(case, result):
-    assert launch.run(train_in_epochs, flags=sparse(), case=case) == [result, result]
+def test_sites_make_the_same_decisions():
+    assert launch.run(train_in_epochs, flags=sparse(), case="agreed stop") == 2 * [[2, 0.002]]
 
 
 @pytest.mark.parametrize(
@@ -558,7 +552,6 @@ def test_a_learning_rate_that_is_set_after_the_backward_pass_does_not_look_unsta
 
 def questionable(case):
     module = make_model()
-    module.register_buffer("codebook", torch.zeros(1))
     if case == "load" and dist.get_rank() == 0:
         module[0].load_state_dict(make_model(seed=2)[0].state_dict())
     model = DistributedDataParallel(module)
@@ -567,7 +560,6 @@ def questionable(case):
         optimizer.zero_grad()
         (loss_of(model, step) * (-0.1 if case == "far" and dist.get_rank() else 1)).backward()
         optimizer.step()
-        module.codebook += case == "buffers"
         for _ in range(6 if case == "many" else 1):
             dist.all_reduce(torch.ones(10_000 if case == "large" else 1))
     model.state_dict()
@@ -578,7 +570,6 @@ def questionable(case):
     [
         ("many", "makes 6 collective calls"),
         ("large", "with 0.04 MB per step"),
-        ("buffers", "each site keeps its own"),
         ("far", "far from the mean"),
         ("load", "not one that resumes"),
     ],

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import launch
 from reference_rule import Sites
-from training import Weights, machine, take_step
+from training import Weights, machine
 
 sys.path.append(str(pathlib.Path(__file__).parents[1] / "golden"))
 from sparse import sparse_message
@@ -32,7 +32,7 @@ OPTIMIZERS = {
 
 
 def train(optimizer_name, steps, disagrees=False):
-    """Return this site's weights before and after each step's round, if there is one.
+    """Return this site's own weights before and after each step's round, if there is one.
 
     If it `disagrees`, the mean update of three sites is zero, so their diversity is the largest.
     """
@@ -42,11 +42,20 @@ def train(optimizer_name, steps, disagrees=False):
     optimizer = OPTIMIZERS[optimizer_name](module.tensors)
     before = []
     after = []
-    optimizer.register_step_post_hook(lambda *_: before.append(module.flat().tolist()))
+    update = optimizer.step.__wrapped__  # without hooks
+
+    def recording_update(optimizer):
+        update(optimizer)
+        before.append(module.flat().tolist())
+
+    step = torch.optim.Optimizer.profile_hook_step(recording_update)
     for _ in range(steps):
         noise = torch.randn(3, SIZE)
         gradient = noise[machine()] - noise.mean(0) if disagrees else module.flat() + noise[0]
-        take_step(model, optimizer, *gradient.chunk(2))
+        optimizer.zero_grad()
+        model(*gradient.chunk(2)).backward()
+        step(optimizer)
+        model(*gradient.chunk(2))  # brings back the own weights
         after.append(module.flat().tolist())
     return before, after
 

@@ -10,7 +10,7 @@ import bisect
 import ctypes
 import functools
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -22,6 +22,10 @@ from ..._ffi._native import library
 from .._replica._flat import PIECE, overlap, part
 from ._terms import GROUPS, SCALE_BYTES, Format, Term, ceil_div
 from ._update import Piece, Update, WeightDecays
+
+_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.CDLL(None))
+)
 
 
 class TensorKernels:
@@ -62,6 +66,11 @@ class TensorKernels:
             if overlap(span, term.span):
                 self.add(term, span, total)
         return total
+
+    def are_equal(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[bool]:
+        """Compare pairs of vectors. Waits for the device once."""
+        results = [(one == other).all() for one, other in pairs]
+        return iter(torch.stack(results).tolist() if results else ())
 
     def prepare_decays(self, decays: WeightDecays, device: torch.device) -> Any:
         """Return the weight decays in the form that the next two methods take."""
@@ -180,6 +189,11 @@ class HostKernels(TensorKernels):
             results[0].add_(library.tacit_send_piece(ctypes.byref(native), ctypes.byref(vectors)))
 
         return send
+
+    def are_equal(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[bool]:
+        """Compare each pair on demand, so that the caller finds it in the cache."""
+        for one, other in pairs:
+            yield _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes) == 0
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         library.tacit_encode_sparse(ctypes.byref(term.native()), values.data_ptr())

@@ -116,6 +116,7 @@ class Update:
     matrices: list[Matrix]
     sampled: range  # of the model
     weight_decays: WeightDecays = WeightDecays()
+    mean_norm: float = 0
 
     def own_at(self, span: range) -> list[Term]:
         """Return the term of `own` that contains a piece, if there is a message."""
@@ -139,6 +140,7 @@ class Update:
             list(map(Matrix.view_of, source.matrices[: source.matrix_count])),
             range(0, source.sample_count * source.sample_stride, source.sample_stride or 1),
             WeightDecays.copy_of(source.weight_decays[: source.weight_decay_count]),
+            source.mean_norm,
         )
 
 

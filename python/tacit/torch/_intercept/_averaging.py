@@ -20,11 +20,9 @@ def averaged_model() -> Iterator[None]:
     site continues from its own weights, so the block does not change the course of training.
     Without tacit's launcher, it does nothing.
 
-    With `auto` and other methods that keep a shared model, the block holds that model, which costs
-    no transfer of the weights and lacks the round in flight. If the script has changed the weights
-    since the last step, it holds rank 0's instead. Other methods all-reduce the model, with the
-    same weight for each site. The running statistics of normalization layers are averaged too.
-    Each rank keeps its own weights in host memory meanwhile.
+    With `auto`, the ranks have the same weights between steps anyway. Other methods all-reduce the
+    model, with the same weight for each site. The running statistics of normalization layers are
+    averaged too. Each rank keeps its own weights in host memory meanwhile.
 
     Raises:
         ConfigError: The block trains, or follows `destroy_process_group()`.

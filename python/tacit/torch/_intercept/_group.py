@@ -1,10 +1,12 @@
 """The backend that a script's process group gets if its ranks span several sites."""
 
+import contextlib
 import datetime
 import functools
 import struct
+import threading
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -28,6 +30,13 @@ _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "BXOR": torch.bitwise_xor,
 }
 _c10d: Any = torch._C._distributed_c10d  # its stubs differ between versions of PyTorch
+
+
+class _Hook(threading.local):
+    site: Any = None  # the process group, while this thread runs a communication hook
+
+
+_hook = _Hook()
 
 
 def _allows_python_backends() -> bool:
@@ -66,6 +75,8 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         self.timeout_s = timeout.total_seconds()
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
+        if (site := _hook.site) is not None:
+            return self._reduce_within(site, tensors, opts)
         return _finish(tensors, self._reduce("all_reduce", tensors, opts))
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
@@ -82,6 +93,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         is_source = self.rank() == opts.rootRank
         own = tensors if is_source else []
+        self._usage.note_distribution("broadcast", tensors[0])
         result = self._run(f"broadcast from {opts.rootRank}", tensors, own, opts)
         return _finish(tensors, None if is_source else result)
 
@@ -92,10 +104,12 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
         _check_match(outputs[0][self.rank()], inputs[0])
+        self._usage.note_distribution("all_gather", inputs[0])
         return _finish(outputs[0], self._run("all_gather", outputs[0], inputs, opts))
 
     def all_gather_single(self, output: Tensor, input: Tensor, opts: Any = None) -> Any:
         self._split(output, input)
+        self._usage.note_distribution("all_gather", input)
         return _finish([output], self._run("all_gather", [output], [input], opts))
 
     def allgather_coalesced(
@@ -194,9 +208,18 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             _check_match(one, part)
         return parts
 
+    def _reduce_within(self, site: Any, tensors: list[Tensor], opts: Any) -> Any:
+        """Return the result that all ranks would have if the other sites were like this one."""
+        name = _reduction_of(opts)
+        for tensor in tensors:
+            if name not in ("SUM", "AVG") or not tensor.is_floating_point():
+                _refuse_hook(f"all_reduce ({name}) of {tensor.dtype}")
+            dist.all_reduce(tensor, group=site)
+            tensor.mul_((self.size() if name == "SUM" else 1) / site.size())
+        return _finish(tensors, None)
+
     def _reduce(self, operation: str, tensors: list[Tensor], opts: Any) -> Payload:
-        op = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
-        name = next((name for name in _REDUCTIONS if op == getattr(dist.ReduceOp, name)), None)
+        name = _reduction_of(opts)
         dtype = tensors[0].dtype
         if name is None or any(one.is_sparse or one.dtype != dtype for one in tensors):
             raise ConfigError(f"{operation} between sites needs dense tensors and a plain ReduceOp")
@@ -221,6 +244,8 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         """Run a collective, in which all ranks must have tensors like the `compared` ones."""
         if compared:
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
+        if _hook.site is not None:
+            _refuse_hook(operation)
         self._usage.count(operation, size_of(compared or own))
         timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
         own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0
@@ -275,6 +300,16 @@ class _Outputs(list[Tensor]):
     """The result of a collective between sites."""
 
 
+@contextlib.contextmanager
+def within_site(group: Any) -> Iterator[None]:
+    """Keep this thread's all-reduces in a site's group while it runs a communication hook."""
+    _hook.site = group
+    try:
+        yield
+    finally:
+        _hook.site = None
+
+
 def has_created(work: Any) -> bool:
     """Return whether a `Work` comes from tacit's backend, and so has completed."""
     try:
@@ -294,6 +329,18 @@ def create_backend(
     group = _CrossSiteGroup(collectives, usage, ranks, options.timeout)
     group._store = options.store
     return group
+
+
+def _reduction_of(opts: Any) -> str | None:
+    op = getattr(opts, "reduceOp", dist.ReduceOp.SUM if opts is None else opts)
+    return next((name for name in _REDUCTIONS if op == getattr(dist.ReduceOp, name)), None)
+
+
+def _refuse_hook(operation: str) -> NoReturn:
+    raise ConfigError(
+        f"DDP's communication hook calls {operation} on all ranks, but tacit can keep only sums of "
+        "floating-point tensors within a site. Remove the hook; tacit compresses the traffic itself"
+    )
 
 
 def _listed(tensors: list[Tensor] | Tensor) -> list[Tensor]:

@@ -10,20 +10,22 @@ import functools
 import importlib
 import inspect
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
+from torch.distributed import fsdp
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..._errors import ConfigError
+from .._replica import _shards
 from .._replica._masters import optimized_parameters
 from . import _group
 from ._startup import sitecustomize as children
@@ -37,6 +39,7 @@ _Function = Callable[..., Any]
 class StepObserver(Protocol):
     def before_backward(self) -> None: ...
     def after_backward(self, loss: torch.Tensor | None) -> None: ...
+    def before_step(self, optimizer: Optimizer) -> None: ...
     def after_step(self, optimizer: Optimizer) -> None: ...
 
 
@@ -50,6 +53,7 @@ def install(training: Training) -> None:
     _confine_fsdp(training)
     _save_first_site()
     _follow_optimizers(training)
+    _show_shared_model(training)
     observe_steps(training)
 
 
@@ -83,7 +87,16 @@ def observe_steps(observer: StepObserver) -> None:
         scale = None
         observer.after_backward(loss)
 
-    register_optimizer_step_post_hook(_uncompiled(lambda one, *_: observer.after_step(one)))
+    after_step = _uncompiled(lambda optimizer, *_: observer.after_step(optimizer))
+
+    def before_step(optimizer: Any, *_: object) -> None:
+        """Precede the script's own hooks, whose changes of the weights are then edits."""
+        hooks = optimizer._optimizer_step_post_hooks
+        hooks[key] = after_step
+        hooks.move_to_end(key, last=False)
+        observer.before_step(optimizer)
+
+    key = register_optimizer_step_pre_hook(_uncompiled(before_step)).id
 
 
 def observe_skipped_steps(observer: StepObserver) -> None:
@@ -205,11 +218,21 @@ def _confine_ddp(training: Training) -> None:
         training.collectives.timeout_s = _backend_of(group).timeout_s
         original(**arguments | {"process_group": None, "device_mesh": None})
         training.add_wrapper(wrapper)
+        if getattr(wrapper, "_use_python_reducer", False):
+            raise ConfigError(
+                "DDP's Python reducer, which compiled autograd uses, is not supported. Leave "
+                "torch._dynamo.config.optimize_ddp at its default, and turn compiled autograd off"
+            )
 
     @_wraps(DistributedDataParallel, "__setstate__")
     def _(original: _Function, wrapper: Any, state: Any) -> None:
         original(wrapper, state)
         training.add_copy(wrapper)
+
+    @_wraps(DistributedDataParallel, "_pre_forward")
+    def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+        training.before_forward(wrapper.module, wrapper.will_sync_module_buffers())
+        return original(wrapper, *args, **kwargs)
 
     @_wraps(cast(Any, dist).Reducer, "prepare_for_backward")
     def _(original: _Function, reducer: object, outputs: object) -> None:
@@ -218,11 +241,22 @@ def _confine_ddp(training: Training) -> None:
 
     @_wraps(DistributedDataParallel, "register_comm_hook")
     def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
-        if state is None or _is_cross_site(training, state):
-            state = wrapper.process_group
-        elif hasattr(state, "process_group"):
-            state.process_group = wrapper.process_group
-        original(wrapper, state, hook)
+        site = wrapper.process_group
+
+        @functools.wraps(hook)
+        def confined(state: Any, bucket: Any) -> Any:
+            with _group.within_site(site):
+                return hook(state, bucket)
+
+        # PyTorch's own hooks take the size from their group, and then overlap with computation.
+        if not getattr(hook, "__module__", "").startswith("torch.distributed.algorithms"):
+            original(wrapper, state, confined)
+        elif state is None or _is_cross_site(training, state):
+            original(wrapper, site, hook)
+        else:
+            if hasattr(state, "process_group"):
+                state.process_group = site
+            original(wrapper, state, hook)
 
     @_wraps(DistributedDataParallel, "join_hook")
     def _(original: _Function, wrapper: Any, **kwargs: Any) -> Any:
@@ -267,6 +301,8 @@ def _refuse_exec() -> None:
 def _confine_fsdp(training: Training) -> None:
     """Let `fully_shard` replicate only within the site, and refuse to shard across sites."""
     sites = training.collectives.network.sites
+    confined: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
+    before_forward = _uncompiled(lambda module, _: training.before_forward(module))
 
     @functools.cache
     def site_mesh(mesh: Any) -> Any:
@@ -288,7 +324,18 @@ def _confine_fsdp(training: Training) -> None:
         result = original(module, mesh=site_mesh(mesh), **kwargs)
         for one in module if isinstance(module, list) else [module]:
             training.add_sharded(one)
+            confined.add(one)
+            _shards.uncopied(one.register_forward_pre_hook(before_forward, prepend=True))
         return result
+
+    def set_divide_factor(original: _Function, module: Any, factor: float) -> None:
+        """Allow for the mean over the sites, which takes the place of their sum."""
+        original(module, factor)
+        if module in confined:
+            module.set_all_reduce_hook(lambda gradients: gradients.mul_(len(sites)))
+
+    with contextlib.suppress(AttributeError):  # earlier releases always average the replicas
+        _wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
 
     for name in ("torch.distributed._composable.fsdp", "torch.distributed.fsdp"):
         with contextlib.suppress(ImportError, AttributeError):  # it has moved between versions
@@ -313,7 +360,7 @@ def _save_first_site() -> None:
 
 
 def _follow_optimizers(training: Training) -> None:
-    """Keep the sites' steps and learning rates equal, although their gradients differ."""
+    """Keep the sites' steps equal, although their gradients differ."""
 
     @_wraps(Optimizer, "__init__")
     def _(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
@@ -331,16 +378,32 @@ def _follow_optimizers(training: Training) -> None:
                 return optimizer.step(*args, **kwargs)
         return original(scaler, optimizer, state, *args, **kwargs)
 
-    @_wraps(ReduceLROnPlateau, "step")
-    def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
-        if training.synchronizes(scheduler.optimizer):
-            metrics = training.collectives.gather("ReduceLROnPlateau.step", float(metrics))[0]
-        original(scheduler, metrics, *args, **kwargs)
+
+def _show_shared_model(training: Training) -> None:
+    """Cover the ways to the weights that follow a pass without a step, besides `state_dict`."""
 
     @_wraps(torch.nn.Module, "load_state_dict")
     def _(original: _Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
         training.before_load(module)
         return original(module, *args, **kwargs)
+
+    @_wraps(torch.nn.Module, "eval")
+    def _(original: _Function, module: torch.nn.Module) -> Any:
+        training.before_evaluation(module)
+        return original(module)
+
+    @_wraps(torch, "save")
+    def _(original: _Function, obj: object, *args: Any, **kwargs: Any) -> None:
+        if not torch.is_storage(obj):  # otherwise, something pickles a tensor
+            training.before_access()
+        original(obj, *args, **kwargs)
+
+    def access_state(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        training.before_optimizer_access()
+        return original(optimizer, *args, **kwargs)
+
+    for name in ("state_dict", "load_state_dict"):
+        _wraps(Optimizer, name)(access_state)
 
 
 @contextlib.contextmanager

@@ -14,14 +14,19 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError, inform, warn
-from .._job._collectives import Collectives, Usage
+from ..._ffi._native import MethodFlag
+from ..._session import method_flags
+from .._job._collectives import Collectives, Transfer, Usage
 from .._job._copies import copy_weights
 from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._masters import optimized_parameters
+from .._replica._optimizers import find_weight_copy
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
+from .._sync._buffers import Buffers
 from .._sync._comparison import are_close, learning_rates
+from .._sync._driver import Circumstances
 from .._sync._part import UNSEEN_BACKWARD, Part, Stage
 from .._sync._statistics import averaged_statistics
 from ._startup import sitecustomize as children
@@ -49,14 +54,19 @@ class _Model:
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
         self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
         self.passes = 0  # backward passes that have computed gradients
+        self.features: Transfer | None = None  # `Usage.features` at the last forward pass
         self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
+
+    @property
+    def wrapper(self) -> Any:
+        return self._wrapper and self._wrapper()
 
     @property
     def is_abandoned(self) -> bool:
         return self._wrapper is not None and self._wrapper() is None
 
     def arm(self, reducer: object) -> None:
-        if self._wrapper is not None and getattr(self._wrapper(), "reducer", None) is reducer:
+        if getattr(self.wrapper, "reducer", None) is reducer:
             self._is_armed = True
 
     def before_backward(self) -> None:
@@ -108,7 +118,11 @@ class Training:
         self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._diverged: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # between the sites
         self._parts: list[Part] = []
+        self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
+        self._features: Transfer | None = None  # `Usage.features` at the last backward pass
+        self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
         self._unattached_steps = 0
         self._backward_passes = 0
         self._loads = 0
@@ -171,6 +185,18 @@ class Training:
         for model in self._models.values():
             model.arm(reducer)
 
+    def before_forward(self, module: Module, syncs_buffers: bool = False) -> None:
+        """Any rank may call this alone, unless DDP broadcasts the buffers."""
+        if (model := self._models.get(module)) is None:
+            return
+        model.features = self.usage.features
+        is_evaluation = not (module.training or torch.is_grad_enabled() or self._is_averaged)
+        if syncs_buffers and is_evaluation and module in self._buffers:
+            self._buffers[module][1].before_evaluation()
+        for part in self._parts:
+            if not part.ids.isdisjoint(model.parameters):
+                part.before_forward(module)
+
     def before_backward(self) -> None:
         if (
             self._models
@@ -181,8 +207,11 @@ class Training:
                 "tacit would not see the replays of a CUDA graph that has a backward pass. Use "
                 'torch.compile(mode="reduce-overhead") instead, or turn the graphs off'
             )
+        self._features = self.usage.features
         for model in self._models.values():
             model.before_backward()
+        for part in self._parts:
+            part.before_backward()
 
     def after_backward(self, loss: torch.Tensor | None) -> None:
         self._backward_passes += 1
@@ -191,16 +220,37 @@ class Training:
             raise ConfigError("the script must not train within averaged_model()")
         computed = {key for model in models for key in model.parameters}
         reduced = {key for model in models if model.is_reduced for key in model.parameters}
-        self._close([part for part in self._parts if part.ids & reduced and part.was_replaced()])
+        gathered = {
+            key
+            for model in models
+            if model.features is not self._features
+            for key in model.parameters
+        }
+        self._close(
+            [
+                part
+                for part in self._parts
+                if part.ids & reduced
+                and (part.was_replaced() or (part.ids & gathered and not part.has_equal_weights))
+            ]
+        )
         for reference in reversed(self._optimizers):  # the newest one is most likely in use
             if (optimizer := reference()) is not None:
-                self._attach(optimizer, reduced)
+                self._attach(optimizer, reduced, gathered)
         for part in self._parts:
             if part.ids & computed:
                 part.after_backward(loss, is_reduced=bool(part.ids & reduced))
         for model in models:
             if model.passes.bit_count() == 1:  # 1, 2, 4, ...
                 self._check_unattached(model)
+        self._weights = self.usage.weights  # the pass may be the closure of a step
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        self._weights = self.usage.weights
+        wrapped = self._wrapped_parts()
+        for part in self._parts_of(optimized_parameters(optimizer)):
+            if part.stage != Stage.IDLE or part in wrapped:
+                part.before_step()
 
     def after_step(self, optimizer: Optimizer) -> None:
         if self._backward_passes and not (self._parts or self.usage.step):
@@ -214,13 +264,19 @@ class Training:
                 part.after_idle_step(is_wrapped=part in self._wrapped_parts())
                 continue
             self._compare_options(optimizer)  # it may replace the part's first optimizer
+            has_own_gradients = part.stage != Stage.AVERAGED
+            if has_own_gradients:
+                self._check_division()
             part.after_step(optimizer)
+            if has_own_gradients and optimizer not in self._diverged:
+                self._diverged.add(optimizer)
+                self._check_weight_copy(part)
+            for owner, buffers in self._buffers.values():
+                if owner is part:
+                    buffers.after_step()
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
                 self._count_step()
-
-    def synchronizes(self, optimizer: Optimizer) -> bool:
-        return bool(self._parts_of(optimized_parameters(optimizer)))
 
     def has_own_gradients(self, optimizer: Optimizer) -> bool:
         """Return whether other sites may take a step that an overflow would skip on this one."""
@@ -233,6 +289,23 @@ class Training:
             model.unattached = {}
         for part in self._parts_of(module.parameters()):
             part.before_load()
+
+    def before_evaluation(self, module: Module) -> None:
+        """Ignore layers that stay in eval mode during training, such as frozen normalization."""
+        if any(part.has_shared_model for part in self._parts):
+            ids = set(map(id, module.parameters()))
+            for part in self._parts:
+                if part.ids <= ids:
+                    part.before_access()
+
+    def before_access(self) -> None:
+        for part in self._parts:
+            part.before_access()
+
+    def before_optimizer_access(self) -> None:
+        for part in self._parts:
+            if part.replica.masters.tensors:
+                part.before_access()
 
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
@@ -269,7 +342,7 @@ class Training:
 
     def close(self) -> None:
         while self._parts:
-            self._parts.pop().close()
+            self._remove(self._parts[-1])
 
     def _add_model(self, module: Module, model: _Model) -> None:
         self._models[module] = model
@@ -283,10 +356,8 @@ class Training:
             )
 
     def _before_save(self, module: Module, *_: object) -> None:
-        if self._is_averaged:
-            return
         for part in self._parts_of(module.parameters()):
-            part.before_save()
+            part.before_access() if self._is_averaged else part.before_save()
 
     def _parts_of(self, parameters: Iterable[torch.Tensor]) -> list[Part]:
         ids = set(map(id, parameters))
@@ -296,12 +367,18 @@ class Training:
         models = [model for model in self._models.values() if not model.is_abandoned]
         return self._parts_of(p for model in models for p in model.parameters.values())
 
-    def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
-        """Create a part for an optimizer's parameters that have none, once some have gradients."""
-        ids = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
-        ids = ids.difference(*(part.ids for part in self._parts))
+    def _attach(self, optimizer: Optimizer, reduced: set[int], gathered: set[int]) -> None:
+        """Create a part for an optimizer's parameters that have none, once some have gradients.
+
+        It replaces the optimizer's earlier part, if the script has added parameters to it.
+        """
+        trained = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
+        ids = trained.difference(*(part.ids for part in self._parts))
         if not ids & reduced:
             return
+        earlier = [part for part in self._parts if part.replica.optimizer is optimizer]
+        self._close(earlier)
+        ids = ids.union(*(part.ids for part in earlier))
         if len(self._parts) == _MAX_PARTS:
             raise ConfigError(
                 f"at most {_MAX_PARTS} optimizers are supported; use parameter groups"
@@ -318,15 +395,77 @@ class Training:
             replica.masters.copy_to_parameters()
             if not self.usage.step:
                 self._check_loads()
-        self._parts.append(Part(replica, self.ranks, self.collectives, step_s))
+        needs_equal_weights = any(self.collectives.gather("a new part", bool(ids & gathered)))
+        self._explain_method(needs_equal_weights)
+        circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._diverged)
+        part = Part(replica, self.ranks, self.collectives, circumstances)
+        self._parts.append(part)
+        for module, model in models.items():
+            if module not in self._buffers and _has_broadcast_buffers(model.wrapper):
+                self._buffers[module] = part, Buffers(self.collectives, model.wrapper)
         self._step_begin_s = time.monotonic() - step_s
-        self.usage.parameters += sum(p.numel() for p in replica.parameters.values())
+        self.usage.parameters = sum(
+            p.numel() for part in self._parts for p in part.replica.parameters.values()
+        )
+
+    def _explain_method(self, needs_equal_weights: bool) -> None:
+        """Raise ConfigError if the method does not suit the loss, or say how it treats weights."""
+        network = self.collectives.network
+        method = method_flags(network.settings.method, network.settings.steps_per_epoch)
+        cause = (
+            f"the loss seems to use features from other sites ({self._features or 'all_gather'}), "
+            "so all sites need the same weights in each forward pass"
+        )
+        if needs_equal_weights and MethodFlag.EQUAL_WEIGHTS not in method:
+            raise ConfigError(
+                f"{cause}. With this method, they differ, and the model would learn to recognize "
+                "the sites. Use --method auto or one that averages gradients, or gather only "
+                "within the site. If the gather is only for logging, move it behind backward()"
+            )
+        if network.rank != 0:
+            return
+        if needs_equal_weights and MethodFlag.LOOKAHEAD in method:
+            inform(f"{cause}. Each step will wait for its round")
+        if not (
+            method & (MethodFlag.LOOKAHEAD | MethodFlag.EQUAL_WEIGHTS)
+            or self._parts
+            or self.usage.step
+        ):
+            inform(
+                "with this method, each site evaluates and saves its own weights. For their "
+                "average, use tacit.torch.averaged_model()"
+            )
+
+    def _check_division(self) -> None:
+        """After a step with a site's own gradients, raise ConfigError if ranks have divided it."""
+        if self.usage.weights is not self._weights:
+            raise ConfigError(
+                "the optimizer divides the parameters among the ranks of several sites "
+                f"({self.usage.weights}), so each would be trained on one site's data alone. Use "
+                "an optimizer in which each rank updates all parameters, or --method parallel"
+            )
+
+    def _check_weight_copy(self, part: Part) -> None:
+        key = next(filter(None, self.ranks.gather(find_weight_copy(part.replica))), None)
+        if key is not None:
+            raise ConfigError(
+                f"{type(part.replica.optimizer).__name__} restores the weights from a copy in its "
+                f"state ({key!r}), which would undo the other sites' updates. Use an optimizer "
+                "without one, such as AdamW, or a method that averages gradients, such as "
+                "--method powersgd"
+            )
 
     def _close(self, parts: list[Part]) -> None:
         for part in parts:
             self.collectives.run("the first step after load_state_dict or a new wrapper")
-            self._parts.remove(part)
-            part.close()
+            part.before_access()
+            self._remove(part)
+
+    def _remove(self, part: Part) -> None:
+        self._parts.remove(part)
+        part.close()
+        for module in [key for key, (owner, _) in self._buffers.items() if owner is part]:
+            self._buffers.pop(module)[1].close()
 
     def _close_abandoned(self) -> None:
         """Free the state of models that the script has dropped, as in cross-validation."""
@@ -415,18 +554,28 @@ class Training:
             return
         elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
         plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
+        difference = (
+            f". The sites' final weights differ by {distance:.1%} of the distance that training "
+            "has covered"
+            if distance
+            else ""
+        )
         inform(
             f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which site "
             f"{self.collectives.network.site} waited {waited_s / elapsed_s:.0%}. "
             f"The script made {self.usage.calls / steps:.1f} "
-            f"collective calls per step. The sites' final weights differ by {distance:.1%} of the "
-            "distance that training has covered" + (f". The last plan: {plans}" if plans else "")
+            f"collective calls per step{difference}"
+            + (f". The last plan: {plans}" if plans else "")
         )
 
 
 def _syncs_buffers(wrapper: Any) -> bool:
     attributes = vars(wrapper)
     return bool(attributes.get("forward_sync_buffers", attributes.get("broadcast_buffers")))
+
+
+def _has_broadcast_buffers(wrapper: Any) -> bool:
+    return wrapper is not None and _syncs_buffers(wrapper) and bool(wrapper.modules_buffers)
 
 
 def _options_of(optimizer: Optimizer) -> dict[str, list[float]]:

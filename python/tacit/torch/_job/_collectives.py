@@ -25,6 +25,7 @@ concatenate: Combine = bytearray().join
 _PROGRESS_S = 10
 _COSTLY_STEPS = 8  # in a row
 _COSTLY_CALLS = 4  # per step
+_MAX_METRICS = 64  # elements
 _MAIN_THREAD = "collectives"
 _OWN_CODE = os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__))
 
@@ -36,6 +37,17 @@ class Call(NamedTuple):
     group: int
     clock: int
     location: str
+
+
+@dataclasses.dataclass(eq=False)
+class Transfer:
+    """One call of a collective by the script."""
+
+    operation: str
+    location: str
+
+    def __str__(self) -> str:
+        return f"{self.operation} at {self.location}" if self.location else self.operation
 
 
 @dataclasses.dataclass
@@ -168,7 +180,7 @@ class Collectives:
         return Error(
             f"{self.network.name(peer)} has reached {_describe(other)}, but "
             f"{self.network.name(self.network.rank)} {own}. All ranks must make such calls "
-            "together. Weights and gradients differ slightly between sites, so all-reduce or "
+            "together. Losses and gradients differ between sites, so all-reduce or "
             "broadcast any value that decides whether to stop, skip a step or save. All machines "
             "also need the same arguments, data and checkpoint; "
             "--share copies files from the first"
@@ -206,6 +218,8 @@ class Usage:
         step: The optimizer steps so far.
         parameters: The number of trained parameters.
         calls: The collectives since the first step.
+        features: The latest gather of a floating-point matrix, which may hold activations.
+        weights: The latest collective that may have distributed a rank's own weights.
     """
 
     def __init__(self, warns: bool) -> None:
@@ -215,6 +229,17 @@ class Usage:
         self.step = 0
         self.parameters = 0
         self.calls = 0
+        self.features: Transfer | None = None
+        self.weights: Transfer | None = None
+
+    def note_distribution(self, operation: str, tensor: torch.Tensor) -> None:
+        """Note a collective that gives other ranks this one's tensor, instead of reducing it."""
+        if not (tensor.is_floating_point() and _is_main_thread()):
+            return
+        if tensor.numel() > _MAX_METRICS:
+            self.weights = Transfer(operation, script_location())
+        if operation == "all_gather" and tensor.dim() > 1 and tensor.shape[-1] > 1:
+            self.features = Transfer(operation, script_location())
 
     def count(self, operation: str, size: int) -> None:
         self.calls += self.step > 0

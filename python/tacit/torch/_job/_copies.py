@@ -103,7 +103,7 @@ class _Pieces:
     def poll(self, done: int, total: int) -> None:
         run_deferred_handlers()
         self._collectives.network.check()
-        if total:
+        if total > _PIECE_BYTES:
             self._meter = self._meter or _Meter(self._collectives, "the weights that differ", total)
             self._meter.add(done - self._meter.done)
 

@@ -22,6 +22,7 @@ class Network:
         rank: This process's global rank.
         size: The number of ranks.
         settings: The job's settings.
+        state_location: This machine's value of --state-location, if any.
         machines: The ranks of each machine.
         sites: The ranks of each site.
         site: The index of this rank's site.
@@ -30,8 +31,9 @@ class Network:
         failure: The first reason to stop that this rank has learned of.
     """
 
-    def __init__(self, options: Mapping[str, object]) -> None:
+    def __init__(self, options: Mapping[str, object], state_location: str | None = None) -> None:
         self.job = Job(options)
+        self.state_location = state_location
         description = self.job.description
         self._ranks = description["ranks"]
         self.rank: int = description["rank"]

@@ -37,6 +37,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="PATH",
         help="copy this file or directory from the first machine before each start; repeatable",
     )
+    add(
+        "--state-location",
+        choices=["device", "host"],
+        help="where this machine keeps the state of `auto` (default: on the device if it fits)",
+    )
     add("--mbit", type=float, help="limit each site's bandwidth, in Mbit/s")
 
 

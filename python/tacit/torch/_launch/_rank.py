@@ -103,7 +103,7 @@ def _join(arguments: argparse.Namespace) -> Network:
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    network = Network(given_options(arguments))
+    network = Network(given_options(arguments), arguments.state_location)
     signal.signal(signal.SIGINT, handler)
     _introduce(network)
     return network

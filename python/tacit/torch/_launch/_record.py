@@ -31,6 +31,9 @@ class _Recorder:
         if loss is not None:
             self._pending.append(loss.float().sum())
 
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        pass
+
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         parameters = optimized_parameters(optimizer)
         self._sizes[id(parameters[0])] = sum(p.nbytes for p in parameters if p.requires_grad)

@@ -5,23 +5,18 @@ from the weights x and -x, with one large gradient. The gradient's effect cancel
 and so does an L2 penalty, which the gradient outweighs. What remains is the decoupled decay.
 """
 
-import collections
-import contextlib
-import importlib
-import inspect
 import math
 from collections.abc import Hashable, Iterator
 from typing import Any, NamedTuple, TypeAlias
-from unittest import mock
 
 import torch
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from ..._errors import warn
-from .._device import _streams
 from . import _shards
 from ._deepspeed import ZeroOptimizer
+from ._optimizers import empty_copy, isolated, unobserved
 from ._replica import Replica
 
 _Group: TypeAlias = dict[str, Any]
@@ -30,7 +25,6 @@ _PROBE_LR = 2**-7  # with the next, far above the resolution of float32
 _PROBE_DECAY = 0.25
 _TOLERANCE = 0.02
 _RESOLUTION = 1e-6  # of a measured fraction
-_MAX_COPIED_SIZE = 4096
 
 
 class _Law(NamedTuple):
@@ -166,9 +160,9 @@ class _Probe:
     ) -> torch.Tensor:
         parameter = torch.nn.Parameter(weights.to(self._device, copy=True))
         vars(parameter).update(self._tags)
-        group = tree_map(_isolated, self._options) | {"params": [parameter]}
+        group = tree_map(isolated, self._options) | {"params": [parameter]}
         group["lr"] = group["lr"] * 0 + lr  # it may have to be a tensor
-        copy = _empty_copy(self._optimizer)
+        copy = empty_copy(self._optimizer)
         copy.param_groups = [group]
         copy.state[parameter].update(self._flags)
         for _ in range(steps):
@@ -183,7 +177,7 @@ def _measure(optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
     if isinstance(optimizer, ZeroOptimizer):
         optimizer = optimizer.wrapped
         like = optimizer.param_groups[0]["params"][0]
-    with _unobserved(_shards.local(like).device):
+    with unobserved(_shards.local(like).device):
         return _Probe(optimizer, group, like).law()
 
 
@@ -196,42 +190,3 @@ def _tags(parameter: torch.Tensor) -> dict[str, object]:
 def _strength(group: _Group) -> float:
     """Return the option that scales a group's decay, or 1 if it has none of the usual names."""
     return next((float(group[key] or 0) for key in _OPTIONS if key in group), 1.0)
-
-
-def _empty_copy(optimizer: Optimizer) -> Optimizer:
-    """Return a copy without state, hooks or any means to change the script's tensors."""
-    copy = object.__new__(type(optimizer))
-    for name, value in vars(optimizer).items():
-        if name.startswith("_optimizer_") and name.endswith("_hooks"):
-            vars(copy)[name] = collections.OrderedDict()
-        # A scheduler adds `step`, and GradScaler the last two.
-        elif name not in ("state", "param_groups", "step", "grad_scale", "found_inf"):
-            vars(copy)[name] = tree_map(_isolated, value)
-    copy.state = collections.defaultdict(dict)
-    return copy
-
-
-def _isolated(value: object) -> object:
-    """Return a value that a copy of an optimizer may change, or None."""
-    if isinstance(value, torch.Tensor):
-        is_option = value.numel() <= _MAX_COPIED_SIZE and not value.requires_grad
-        return value.clone() if is_option else None
-    leads_to_weights = isinstance(value, torch.nn.Module) or hasattr(value, "param_groups")
-    return None if leads_to_weights or inspect.ismethod(value) else value
-
-
-@contextlib.contextmanager
-def _unobserved(device: torch.device) -> Iterator[None]:
-    """Hide the steps in a block from global hooks, the compiler and the random generators."""
-    hooks = importlib.import_module("torch.optim.optimizer")
-    has_generator = device.type != "cpu" and hasattr(_streams.module_of(device), "get_rng_state")
-    generators = {"devices": [device], "device_type": device.type} if has_generator else {}
-    with (
-        mock.patch.object(hooks, "_global_optimizer_pre_hooks", {}),
-        mock.patch.object(hooks, "_global_optimizer_post_hooks", {}),
-        torch.compiler.set_stance("force_eager"),
-        torch.random.fork_rng(**generators or {"devices": [], "device_type": "cpu"}),
-        torch.inference_mode(False),
-        torch.autocast(device.type, enabled=False),
-    ):
-        yield

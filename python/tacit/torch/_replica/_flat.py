@@ -1,6 +1,8 @@
 """Presents a replica's tensors as one float32 vector, however they are sharded among its ranks."""
 
 import bisect
+import copy
+import functools
 import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -136,6 +138,8 @@ class FlatView:
 
     Attributes:
         exclusive: The ranges that one rank holds alone, in order.
+        is_sharded: Whether the ranks hold different elements.
+        dtype: The type in which the view presents the elements.
     """
 
     def __init__(self, tensors: Iterable[Any], ranks: Ranks | None) -> None:
@@ -149,7 +153,10 @@ class FlatView:
         ]
         self._rank, self._members = (ranks.rank, ranks.members) if ranks else (0, [0])
         self._group = ranks.device_group if ranks else None
-        self._is_sharded = len(self._members) > 1 and any(
+        self._host_group = ranks.group if ranks else None
+        self._mirror: FlatView | None = None
+        self.dtype = torch.float32
+        self.is_sharded = len(self._members) > 1 and any(
             shard.is_distributed for shard in self._shards
         )
         self.span, self.device = range(self._offsets[-1]), self._shards[0].local.device
@@ -166,6 +173,38 @@ class FlatView:
         )
         if ranks and str(self._staging) == "cpu":  # NCCL would reject offloaded master weights
             self._group = ranks.group
+
+    @functools.cached_property
+    def local(self) -> "FlatView":
+        """A view of only this rank's elements. Autograd does not notice its writes."""
+        return FlatView((shard.local.data for shard in self._shards), None)
+
+    @property
+    def spans(self) -> list[range]:
+        """The range of each tensor."""
+        return [range(*ends) for ends in itertools.pairwise(self._offsets)]
+
+    def over(self, vector: torch.Tensor, mirror: "FlatView | None" = None) -> "FlatView":
+        """Return a view with this one's layout, whose local elements are those of a vector.
+
+        It also writes to `mirror`, which must have that layout too.
+        """
+        view = copy.copy(self)
+        view._slices = {}
+        view._mirror = mirror
+        view.device = vector.device
+        view.dtype = vector.dtype
+        if vector.is_cpu:
+            view._staging = vector.device
+            view._group = self._host_group
+        if not self.is_sharded:
+            view._shards = [_Shard(vector, self.span)]
+            view._offsets = [0, len(vector)]
+            return view
+        view._shards = list(map(copy.copy, self._shards))
+        for shard, span in zip(view._shards, self.local.spans):
+            shard.local = vector[span.start : span.stop].view(shard.local.shape)
+        return view
 
     def is_of(self, tensors: Iterable[Any]) -> bool:
         """Return whether the view still refers to the memory of its tensors."""
@@ -185,41 +224,50 @@ class FlatView:
         The result may be an alias, as with `read`.
         """
         is_owner = self._rank == owner
-        if not self._is_sharded:
+        if not self.is_sharded:
             return concatenate(list(map(self.read, spans))) if is_owner else None
-        # The sum then keeps the sign of a zero.
-        values = self._buffer_for(spans).fill_(-0.0)
+        # The sum then keeps the sign of a zero. Gloo cannot reduce bfloat16.
+        values = self._buffer_for(spans, torch.float32).fill_(-0.0)
         for span, target in zip(spans, values.split_with_sizes(list(map(len, spans)))):
             for shard in self._overlapping(span):
                 if shard.is_first_copy if shard.is_distributed else is_owner:
                     shard.copy(span, target, stores=False)
         dist.reduce(values, self._members[owner], group=self._group)
-        return values if is_owner else None
+        return values.to(self.dtype) if is_owner else None
 
     def scatter(self, spans: list[range], owner: int, values: torch.Tensor | None) -> None:
         """Invert `gather`. Collective."""
         if values is None:
-            values = self._buffer_for(spans)
+            values = self._buffer_for(spans, self.dtype)
         if len(self._members) > 1:
             values = values.to(self._staging)
             dist.broadcast(values, self._members[owner], self._group)
         for span, source in zip(spans, values.split_with_sizes(list(map(len, spans)))):
             self.write(span, source)
 
+    def alias(self, span: range) -> torch.Tensor | None:
+        """Return the memory of elements that lie in one tensor of the view's type, or else None."""
+        shards = list(self._overlapping(span))
+        if len(shards) == 1 and shards[0].is_plain(self.device, self.dtype):
+            return part(shards[0].local.view(-1), shards[0].span, span)
+        return None
+
     def read(self, span: range) -> torch.Tensor:
         """Return elements that this rank holds: as an alias if possible, or else as a copy."""
-        shards = list(self._overlapping(span))
-        if len(shards) == 1 and shards[0].is_plain(self.device, torch.float32):
-            return part(shards[0].local.view(-1), shards[0].span, span)
+        if (values := self.alias(span)) is not None:
+            return values
         if slices := self._slices_of(span):
-            return torch.cat(slices.tensors, out=slices.tensors[0].new_empty(len(span))).float()
-        values = torch.empty(len(span), dtype=torch.float32, device=self.device)
-        for shard in shards:
+            values = torch.cat(slices.tensors, out=slices.tensors[0].new_empty(len(span)))
+            return values.to(self.dtype)
+        values = torch.empty(len(span), dtype=self.dtype, device=self.device)
+        for shard in self._overlapping(span):
             shard.copy(span, values, stores=False)
         return values
 
     def write(self, span: range, values: torch.Tensor) -> None:
         """Store those of the elements that this rank holds. Writing back an alias costs nothing."""
+        if self._mirror:
+            self._mirror.write(span, values)
         if values.device == self.device and (slices := self._slices_of(span)):
             values = values.to(slices.tensors[0].dtype)
             torch._foreach_copy_(slices.tensors, values.split_with_sizes(slices.sizes))
@@ -243,8 +291,8 @@ class FlatView:
                 narrow.copy_(narrow.to(dtype))
         return values
 
-    def _buffer_for(self, spans: list[range]) -> torch.Tensor:
-        return torch.empty(sum(map(len, spans)), dtype=torch.float32, device=self._staging)
+    def _buffer_for(self, spans: list[range], dtype: torch.dtype) -> torch.Tensor:
+        return torch.empty(sum(map(len, spans)), dtype=dtype, device=self._staging)
 
     def _slices_of(self, span: range) -> _Slices | None:
         """Return the elements of several tensors, if one operation can copy them all."""

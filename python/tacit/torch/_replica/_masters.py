@@ -120,7 +120,18 @@ class MasterWeights:
         for name, (master, *duplicates) in self._copies.items():
             with torch.no_grad():
                 for tensor in (self._parameters[name], *duplicates):
-                    tensor.copy_(master)
+                    tensor.data.copy_(master)  # a graph may still need the parameter
+
+    def follow_parameters(self) -> None:
+        """Between steps, take over the script's changes of the parameters or of the state."""
+        if self._count_state() != self._state_counts:
+            self._find()
+        elif not self._equal_parameters():
+            for name, master in self.tensors.items():
+                values = self._parameters[name].data.to(master.device)
+                master.data.copy_(
+                    torch.where(master.data.to(values) == values, master.data, values)
+                )
 
     def reset_optimizer(self) -> None:
         """Clear the optimizer's state, which a rejected update may have corrupted."""

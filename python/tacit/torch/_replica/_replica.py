@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterable, Sequence
 
@@ -10,7 +9,6 @@ import torch
 
 from ..._errors import ConfigError
 from . import _shards
-from ._checksums import checksum
 from ._flat import row_sums
 from ._masters import MasterWeights, optimized_parameters
 
@@ -43,6 +41,12 @@ class Replica:
         self.parameters: Tensors = {
             _plain_name(name): p for name, p in self.module.named_parameters() if id(p) in ids
         }
+        for name, parameter in self.parameters.items():
+            if parameter.is_complex():
+                raise ConfigError(
+                    f"{name.partition('.')[2]} is complex, which is not supported. Store it as a "
+                    "real parameter, and use torch.view_as_complex in the forward pass"
+                )
         self.optimizer = optimizer
         self.masters = self._find_masters()
         self.is_sharded = any(hasattr(p, "device_mesh") for p in self.parameters.values())
@@ -76,17 +80,6 @@ class Replica:
         Call `masters.copy_to_parameters` after changing them.
         """
         return {**self.parameters, **self.masters.tensors}
-
-    def buffer_checksum(self) -> str:
-        """Return a hash of the persistent floating-point buffers other than running statistics."""
-        sums = [
-            checksum(_shards.local(b))
-            for layer in self.module.modules()
-            for name, b in layer.named_buffers(recurse=False)
-            if b.is_floating_point()
-            and name not in ("running_mean", "running_var", *layer._non_persistent_buffers_set)
-        ]
-        return hashlib.sha256(repr(sums).encode()).hexdigest()[:12]
 
     def gradients(self) -> Tensors:
         """Return the gradients.

@@ -56,18 +56,20 @@ class Wave:
 
         return map(read, self._own)
 
-    def write(self, model: FlatView, results: Iterable[torch.Tensor]) -> None:
-        """Store the new values of this rank's pieces, and exchange the remote elements."""
-        remote = []
-        for split, values in zip(self._own, results):
-            if not split.local:
-                remote.append(values)
-                continue
-            model.write(split.local, part(values, split.span, split.local))
-            for span in split.remote:
-                remote.append(part(values, split.span, span).clone())  # a view would keep the piece
-        for owner, spans in self._remote.items():
-            model.scatter(spans, owner, concatenate(remote) if owner == self._rank else None)
+    def write(self, views: Sequence[FlatView], results: Iterable[Sequence[torch.Tensor]]) -> None:
+        """Store each of this rank's pieces in several views, and exchange the remote elements."""
+        remote: list[list[torch.Tensor]] = [[] for _ in views]
+        for split, vectors in zip(self._own, results):
+            for view, values, unsent in zip(views, vectors, remote):
+                if not split.local:
+                    unsent.append(values)
+                    continue
+                view.write(split.local, part(values, split.span, split.local))
+                # A slice would keep the whole piece alive.
+                unsent += (part(values, split.span, span).clone() for span in split.remote)
+        for view, unsent in zip(views, remote):
+            for owner, spans in self._remote.items():
+                view.scatter(spans, owner, concatenate(unsent) if owner == self._rank else None)
 
 
 def plan_waves(

@@ -2,21 +2,19 @@
 
 import collections
 import math
-import time
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeAlias
 
 import torch
 
-from ..._errors import ConfigError, Error, TimeoutError, warn
-from .._job._channel import Channel, wait
+from ..._errors import ConfigError, Error, warn
 from .._job._collectives import Collectives
 from .._job._payloads import pack, unpack
 from .._replica import _shards
 from .._replica._replica import Replica
+from ._reports import INTERVAL, Reports
 
 _Ranges: TypeAlias = list[list[float]]  # each parameter group's lowest and highest recent rate
-_INTERVAL = 13  # steps; a prime, so that reports fall on all phases of a period
 _MAX_LAG = 7  # steps of a schedule; some scripts skip the scheduler after an overflow
 _LR_TOLERANCE = 1.01  # for a longer lag in a long run
 _SAMPLES = 128
@@ -25,47 +23,55 @@ _FAR = 0.5  # of the distance that training has covered
 _UNEXPLAINED = 0.1  # of that too
 
 
-class Comparison:
-    """Exchanges reports with the other sites. Only the first rank of each site has one."""
+class _Report(NamedTuple):
+    lrs: _Ranges
+    edited: int | None  # a hash of the shared model, if the script has changed it
+    samples: torch.Tensor
 
-    def __init__(self, collectives: Collectives, replica: Replica) -> None:
-        network = collectives.network
+
+class Comparison:
+    """Exchanges reports with the other sites. Only the first rank of each site has one.
+
+    Args:
+        collectives: Those of the script.
+        replica: The parameters and their optimizer.
+        checksums: Returns those of the shared model's tensors, if the method has one.
+
+    Attributes:
+        is_edited: Whether the script has changed the shared model since the last report.
+    """
+
+    def __init__(
+        self, collectives: Collectives, replica: Replica, checksums: Callable[[], dict[str, int]]
+    ) -> None:
+        self.is_edited = False
         self._collectives = collectives
         self._replica = replica
-        self._channels = {
-            ranks[0]: Channel(network.connect(ranks[0], "reports"))
-            for ranks in network.sites
-            if ranks[0] != network.rank
-        }
+        self._checksums = checksums
+        self._reports = Reports(collectives, "reports")
         self._initial = self._sample()
-        self._buffers = replica.buffer_checksum()
         self._lrs: collections.deque[list[float]] = collections.deque(maxlen=1 + _MAX_LAG)
-        self._sent: tuple[_Ranges, torch.Tensor] | None = None
+        self._sent: _Report | None = None
         self._distance = 0.0
         self._limit = _FAR
 
     def after_step(self, step: int) -> None:
         """Now and then, read the previous reports and send the next."""
         self._lrs.append(learning_rates(self._replica.optimizer))
-        if step % _INTERVAL:
+        if step % INTERVAL:
             return
-        if step == _INTERVAL and self._replica.buffer_checksum() != self._buffers:
-            warn(
-                "the model's buffers change in training, and each site keeps its own. If they hold "
-                "learned values, such as a codebook, broadcast them every few hundred steps"
-            )
-        self._compare(step - _INTERVAL)
+        self._compare(step - INTERVAL)
         lrs = [[min(group), max(group)] for group in zip(*self._lrs)]
-        samples = self._sample()
-        self._sent = lrs, samples
-        for channel in self._channels.values():
-            channel.post(lrs, pack([samples]))
+        edited = hash(tuple(self._checksums().values())) if self.is_edited else None
+        self.is_edited = False
+        self._sent = _Report(lrs, edited, self._sample())
+        self._reports.post([lrs, edited], pack([self._sent.samples]))
 
-    def finish(self, distance: float, steps: int, has_rounds_at_once: bool) -> None:
-        """Warn if the final weights are far apart. A short run may have had no round at all."""
-        if steps >= _SETTLING_STEPS or not has_rounds_at_once:
-            self._distance = distance
-            self.warn_if_far("the job ends with weights that are")
+    def finish(self, distance: float) -> None:
+        """Raise ConfigError if the shared models differ, or warn if the weights are far apart."""
+        self._compare_shared_models()
+        self._distance = distance
+        self.warn_if_far("the job ends with weights that are")
 
     def warn_if_far(
         self, subject: str = "the script reads this site's weights, which were recently"
@@ -74,50 +80,56 @@ class Comparison:
             self._limit = 2 * self._distance
             warn(
                 f"{subject} far from the mean of all sites: by {self._distance:.0%} of the "
-                "distance that training has covered. For a better checkpoint, decay the learning "
-                "rate, shuffle the data across the sites, or use a method with more frequent rounds"
+                "distance that training has covered. For a better checkpoint, save it within "
+                "tacit.torch.averaged_model(), or use a method with more frequent rounds"
             )
 
     def close(self) -> None:
-        for channel in self._channels.values():
-            channel.socket.close()
+        self._reports.close()
 
     def _compare(self, step: int) -> None:
-        """Read the reports of a step. Raise Error if the learning rates differ."""
-        if self._sent is None:
+        """Read the reports of a step. Raise Error if the learning rates or the edits differ."""
+        own = self._sent
+        if own is None:
             return
-        lrs, own = self._sent
-        samples = [own]
-        for peer in self._channels:
-            other_lrs, payload = self._receive(peer)
-            if not _overlap(lrs, other_lrs):
+        samples = [own.samples]
+        edits = {own.edited}
+        for peer, ((lrs, edited), payload) in self._reports.receive().items():
+            if not _overlap(own.lrs, lrs):
                 raise Error(
-                    f"up to step {step}, this site had learning rates in the ranges {lrs}, but "
-                    f"{self._collectives.network.name(peer)} had {other_lrs}. Pass the same "
-                    "arguments on all machines. Weights differ slightly between sites, so "
-                    "all-reduce or broadcast any value that the schedule depends on"
+                    f"up to step {step}, this site had learning rates in the ranges {own.lrs}, but "
+                    f"{self._collectives.network.name(peer)} had {lrs}. Pass the same arguments on "
+                    "all machines, and all-reduce or broadcast any value that the schedule "
+                    "depends on"
                 )
-            samples.append(torch.empty_like(own))
+            edits.add(edited)
+            samples.append(torch.empty_like(own.samples))
             unpack(payload, samples[-1:])
+        if len(edits) > 1:
+            self._compare_shared_models()
         if step >= _SETTLING_STEPS:
             mean = torch.stack(samples).mean(0)
-            self._distance = float((own - mean).norm() / (mean - self._initial).norm())
+            self._distance = float((own.samples - mean).norm() / (mean - self._initial).norm())
 
-    def _receive(self, peer: int) -> tuple[_Ranges, bytearray]:
-        channel = self._channels[peer]
+    def _compare_shared_models(self) -> None:
         network = self._collectives.network
-        deadline_s = time.monotonic() + self._collectives.timeout_s
-        while not channel.has_message:
-            if channel.is_closed:
-                network.raise_lost(peer)
-            if time.monotonic() > deadline_s:
-                raise TimeoutError(
-                    f"{network.name(peer)} has not continued to train within "
-                    f"{self._collectives.timeout_s:g} s, the timeout of DDP's process group"
+        own = self._checksums()
+        if not own:
+            return
+        leaders = [ranks[0] for ranks in network.sites]
+        first, *others = self._collectives.gather(
+            "a comparison of the shared models", list(own.values()), leaders
+        )
+        for site, other in enumerate(others, 1):
+            if names := [name for name, *sums in zip(own, first, other) if sums[0] != sums[1]]:
+                more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+                raise ConfigError(
+                    f"sites 0 and {site} train from different values of the tensor "
+                    f"{names[0].partition('.')[2]}{more}. If the script changes or loads weights "
+                    "between steps, all ranks must do so alike: with the same file or seed, and "
+                    "not from their gradients or optimizer state, which differ between sites. "
+                    "Otherwise, use --method parallel"
                 )
-            self._collectives.check()
-            wait(self._channels.values())
-        return channel.take()
 
     def _sample(self) -> torch.Tensor:
         """Return evenly spaced weights, in host memory."""

@@ -4,7 +4,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 
@@ -16,11 +16,20 @@ from .._job._collectives import Collectives
 from .._replica import _shards
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica, find_unused
+from ._local import Holding
 from ._model import SiteModel
 from ._snapshot import Snapshot
 
 _Result = TypeVar("_Result")
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
+
+
+class Circumstances(NamedTuple):
+    """What the script has shown before a session starts."""
+
+    step_s: float  # the time of the preceding step
+    needs_equal_weights: bool  # in the forward pass
+    optimizers_differ: bool  # between the sites, after an earlier session
 
 
 class Driver:
@@ -34,10 +43,11 @@ class Driver:
         ranks: Those of the site.
         collectives: Those of the script, which may keep another site from taking its step.
         method: The properties of the job's method.
-        first_step_s: The time of the step that has preceded the session.
+        circumstances: Those of the session.
 
     Attributes:
         session: Only started on the site's first rank.
+        model: The tensors, and any state that belongs to them.
         precedes_optimizer: Whether the session's step begins before the optimizer's.
     """
 
@@ -47,7 +57,7 @@ class Driver:
         ranks: Ranks,
         collectives: Collectives,
         method: MethodFlag,
-        first_step_s: float,
+        circumstances: Circumstances,
     ) -> None:
         settings = collectives.network.settings
         self.session = Session(
@@ -60,19 +70,26 @@ class Driver:
             embeddings=replica.embeddings,
             threads=min(torch.get_num_threads(), _MAX_THREADS),
         )
+        self.session._set(
+            {
+                "equal_weights": int(circumstances.needs_equal_weights),
+                "optimizers_differ": int(circumstances.optimizers_differ),
+            }
+        )
         self.session._warn = lambda message: warn(_in_terms_of_sites(message))
         self.precedes_optimizer = MethodFlag.GRADIENTS in method
-        self._looks_ahead = MethodFlag.LOOKAHEAD in method
         self._replica = replica
         self._ranks = ranks
         self._collectives = collectives
-        self._model = SiteModel(replica, ranks, self._looks_ahead)
-        self._stopwatch = Stopwatch(self._model.device)
+        looks_ahead = MethodFlag.LOOKAHEAD in method
+        self.model = SiteModel(replica, ranks, looks_ahead, collectives.network.state_location)
+        self._stopwatch = Stopwatch(self.model.device)
         self._loss = math.nan
         self._is_updating = False  # the session awaits the optimizer's step
-        self._unmeasured_s = first_step_s
+        self._unmeasured_s = circumstances.step_s
         self._waited_s = 0.0  # as of this session's last call
         self._lead(self._start)
+        self.model.show(Holding.OWN)
         self._stopwatch.start()
 
     def before_step(self, loss: float) -> StepFlag | None:
@@ -88,6 +105,7 @@ class Driver:
         missing = [p for p in parameters if p.grad is None or not is_valid]
         frozen = [p for p in parameters if p.grad is None and not p.requires_grad]
         flags = self._lead(lambda: self._begin_step(is_valid))
+        self.model.show(Holding.OWN)
         self._stopwatch.start()
         if flags is None:
             self._replica.drop_gradients()
@@ -98,25 +116,30 @@ class Driver:
             self._replica.drop_gradients(missing)
         return flags
 
-    def after_step(self) -> None:
-        """Apply the round that is due, and send the next one."""
-        self._model.check_replicas()
-        weight_decays = self._model.weight_decays()
-        self._model.refresh()
-        flags = self._lead(lambda: self._end_step(weight_decays))
+    def after_step(self, shows_shared: bool = False) -> None:
+        """Apply the round that is due, and send the next one.
+
+        If the method has a shared model, leave that in the weights, or else the site's own.
+        """
+        self.model.check_replicas()
+        weight_decays = self.model.weight_decays()
+        self.model.refresh()
+        if self.model.state:
+            self.model.state.shows_shared = shows_shared
+        try:
+            flags = self._lead(lambda: self._end_step(weight_decays))
+        finally:  # after a failure, the script may yet save the weights
+            self.model.show(Holding.SHARED if shows_shared else Holding.OWN)
         self._stopwatch.start()
         if StepFlag.RESTORED in flags:
             self._replica.masters.reset_optimizer()
 
     def load_average(self) -> None:
         """Replace the weights with their average. The caller must restore them before a step."""
-        if not self._looks_ahead:
-            self._lead(self.session.average_model)
-            average = Snapshot(self._replica)
-            self._lead(self.session.restore_model)
-            average.restore()
-        elif not self.precedes_optimizer:  # otherwise `auto` keeps the sites' weights equal
-            self._model.load_shared()
+        self._lead(self.session.average_model)
+        average = Snapshot(self._replica)
+        self._lead(self.session.restore_model)
+        average.restore()
 
     def close(self) -> None:
         """Disconnect. Any rank may call this alone."""
@@ -132,13 +155,13 @@ class Driver:
 
     def _lead(self, function: Callable[[], _Result]) -> _Result:
         """Call a function on the site's first rank, and return its result on all."""
-        return self._model.serve(lambda: self._call(function))
+        return self.model.serve(lambda: self._call(function))
 
     # The following methods run only on the site's first rank.
 
     def _call(self, function: Callable[[], _Result]) -> _Result:
         """Count a function's waits, and explain its errors."""
-        begin_s = self._model.idle_clock()
+        begin_s = self.model.idle_clock()
         try:
             return function()
         except Error as error:
@@ -151,13 +174,13 @@ class Driver:
                 message += ". The limit is the timeout of DDP's process group"
             raise type(error)(message) from error.__cause__
         finally:
-            self._collectives.waited_s += max(0, self._model.idle_clock() - begin_s)
+            self._collectives.waited_s += max(0, self.model.idle_clock() - begin_s)
             self._waited_s = self._collectives.waited_s
 
     def _start(self) -> None:
         network = self._collectives.network
         self.session._set_job(network.job, [ranks[0] for ranks in network.sites])
-        self._model.attach(self.session)
+        self.model.attach(self.session)
         self.session._start_polling(self._on_wait)
 
     def _begin_step(self, is_valid: bool) -> StepFlag | None:
@@ -183,7 +206,7 @@ class Driver:
         return self.session.step_flags
 
     def _on_wait(self) -> None:
-        self._model.keep_alive()
+        self.model.keep_alive()
         self._collectives.check()
 
 

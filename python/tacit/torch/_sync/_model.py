@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import torch
 
-from ..._errors import ConfigError
+from ..._errors import ConfigError, warn
 from ..._ffi import _arrays, _callbacks
-from ..._ffi._callbacks import Buffer, Pass, PassKind, Range
+from ..._ffi._callbacks import Buffer, Pass, PassKind, Range, deferring_signals
 from ..._ffi._native import Role
 from ..._session import Session
 from .._device import _staging, _streams
@@ -24,7 +24,9 @@ from .._replica._decay import WeightDecay
 from .._replica._flat import FlatView, part, pieces
 from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Replica, Tensors
+from ._local import Holding
 from ._padding import Padding
+from ._placement import missing_bytes
 from ._sharded import ShardedState
 
 Result = TypeVar("Result")
@@ -39,9 +41,16 @@ class SiteModel:
         replica: The parameters and their optimizer.
         ranks: Those of the site.
         looks_ahead: Whether the method has a shared model, which a `ShardedState` then keeps.
+        location: That of this state: "device", "host", or None for the device if it fits.
+
+    Attributes:
+        state: That state, if any.
+        is_offloaded: Whether it is in host memory, because of `location` or a lack of memory.
     """
 
-    def __init__(self, replica: Replica, ranks: Ranks, looks_ahead: bool) -> None:
+    def __init__(
+        self, replica: Replica, ranks: Ranks, looks_ahead: bool, location: str | None = None
+    ) -> None:
         _check_layout(replica.module, ranks)
         self.device = _shards.local(next(iter(replica.weights().values()))).device
         for tensor in replica.weights().values():  # only some may be offloaded
@@ -59,14 +68,15 @@ class SiteModel:
         self._busy_s = 0.0
         self._since_access = Stopwatch(self.device)  # by the script or the session
         self._decay: WeightDecay | None = None
-        self._state: ShardedState | None = None
+        self.state: ShardedState | None = None
+        self.is_offloaded = looks_ahead and self._must_offload(location)
         if looks_ahead:
             names = self._bound_names
             self._decay = WeightDecay(replica, warns=ranks.rank == 0)
-            self._state = ShardedState(
+            self.state = ShardedState(
                 self._weights,
                 ranks,
-                self.device.type != "cpu",
+                self.device.type != "cpu" and not self.is_offloaded,
                 lambda indices: replica.row_moments(names[index] for index in indices),
             )
 
@@ -107,19 +117,41 @@ class SiteModel:
                 "compute the same update, or each rank must be a site (--ranks-per-site 1)"
             )
 
-    @torch.no_grad()
-    def load_shared(self) -> None:
-        """Replace the weights with the shared model."""
-        assert self._state is not None
-        self._state.load_shared(self._flatten(self._replica.weights()))
-        self._replica.masters.copy_to_parameters()
+    def commit_edits(self) -> bool:
+        """After a step, call `ShardedState.commit_edits`."""
+        return self.state is not None and self.state.commit_edits(self._current_weights())
+
+    def show(self, holding: Holding) -> None:
+        """Write the shared model or the site's own to the weights. Any rank may call this alone."""
+        if self.state is None or self.state.local.holding == holding:
+            return
+        with deferring_signals():
+            if self._replica.is_sharded:
+                _shards.reshard(self._replica.module)
+            if self.state.local.holding == Holding.SHARED:
+                self._replica.masters.follow_parameters()
+            view = self._current_weights()
+            if view.span != self.state.local.written.span or view.device.type == "meta":
+                return  # the script has resized or freed them
+            show = (
+                self.state.local.show_own
+                if holding == Holding.OWN
+                else self.state.local.show_shared
+            )
+            show(view)
+            self._replica.masters.copy_to_parameters()
+            torch.clear_autocast_cache()
+
+    def checksums(self) -> dict[str, int]:
+        """Return those of this rank's part of the shared model. Any rank may call this alone."""
+        return dict(zip(self._bound_names, self.state.local.checksums())) if self.state else {}
 
     # The following methods are for the first rank, within `serve`.
 
     def attach(self, session: Session) -> None:
         """Bind the tensors to a session that has not started."""
         self._session = session
-        storage = _Storage(self) if self._state is None else _PassStorage(self)
+        storage = _Storage(self) if self.state is None else _PassStorage(self)
         session._set_storage(_callbacks.Storage(storage))
         self._declare_weights()
         _declare(session, Role.GRADIENTS, self._padding.insert(self._replica.parameters))
@@ -152,33 +184,33 @@ class SiteModel:
         if self._session is not None and dtypes != self._dtypes:
             self._dtypes = dtypes
             padded = self._padding.insert(weights)
-            _declare(self._session, Role.PARAMETERS, padded, is_rounded=self._state is None)
+            _declare(self._session, Role.PARAMETERS, padded, is_rounded=self.state is None)
 
     # The following methods run on all ranks.
 
     def _read(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
-        if role == Role.PARAMETERS and self._state is not None:
-            self._state.read(span, values)
-        else:
-            _gather(self._view(role), span, values)
+        _gather(self._bound_view(role), span, values)
 
     def _write(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
-        if role == Role.PARAMETERS and self._state is not None:
-            self._state.write(span, values)
-        else:
-            _scatter(values, span, self._view(role))
+        _scatter(values, span, self._bound_view(role))
+
+    def _bound_view(self, role: Role) -> FlatView:
+        """Return what the session accesses in place of the bound tensors."""
+        if role == Role.PARAMETERS and self.state is not None:
+            return self._weights.over(self.state.local.shared)
+        return self._view(role)
 
     def _run_pass(self, kind: PassKind, update: Update) -> tuple[torch.Tensor | None, float]:
         """Return the result of `ShardedState.run`, and `tacit_pass.queued_s`."""
-        assert self._state is not None
+        assert self.state is not None
         stopwatch = Stopwatch(self.device)
-        sums = self._state.run(kind, update, self._view(Role.PARAMETERS))
+        sums = self.state.run(kind, update, self._view(Role.PARAMETERS))
         is_timed = kind in (PassKind.SEND, PassKind.APPLY)
         return sums, stopwatch.await_device() if is_timed else 0
 
     def _checksum(self, span: range) -> int:
-        assert self._state is not None
-        return self._state.checksum(span)
+        assert self.state is not None
+        return self.state.checksum(self._weights, span)
 
     def _view(self, role: Role) -> FlatView:
         if not self._views:
@@ -188,12 +220,31 @@ class SiteModel:
         if role == Role.GRADIENTS:
             view = self._flatten(self._replica.gradients())
         else:
-            weights = self._replica.weights()
-            if not self._weights.is_of(self._padding.insert(weights).values()):
-                self._weights = self._flatten(weights)
-            view = self._weights
+            view = self._current_weights()
         self._views[role] = view
         return view
+
+    def _current_weights(self) -> FlatView:
+        weights = self._replica.weights()
+        if not self._weights.is_of(self._padding.insert(weights).values()):
+            self._weights = self._flatten(weights)
+        return self._weights
+
+    def _must_offload(self, location: str | None) -> bool:
+        size = ShardedState.max_bytes(self._weights, self._ranks)
+        missing = 0 if location else missing_bytes(self._replica, self.device, size)
+        missing, is_forced = map(max, zip(*self._ranks.gather((missing, location == "host"))))
+        if missing and not is_forced and self._ranks.rank == 0:
+            moved_gb = (
+                2 * sum(_shards.local(p).nbytes for p in self._replica.weights().values()) / 1e9
+            )
+            warn(
+                f"{self.device} lacks {missing / 1e9:.2g} GB for the state of `auto`, so this site "
+                f"keeps it in host memory. Each round then moves {moved_gb:.2g} GB per rank to the "
+                "host and back, and compresses on the CPU, so rounds will be less frequent. A "
+                "smaller batch with gradient accumulation avoids that; see also --state-location"
+            )
+        return bool(missing or is_forced)
 
     def _release_views(self) -> None:
         if Role.PARAMETERS in self._views:
@@ -229,6 +280,8 @@ class _PassStorage(_Storage):
 
     def run_pass(self, pointer: Pointer[Pass]) -> None:
         source = pointer[0]
+        assert self._model.state is not None
+        source.is_overwritten = source.kind == PassKind.SEND and self._model.state.overwrites_mean
         sums, source.queued_s = self._model.call(
             SiteModel._run_pass, PassKind(source.kind), Update.view_of(source)
         )

@@ -3,7 +3,7 @@
 import contextlib
 import enum
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import torch
 
@@ -11,20 +11,18 @@ from ..._errors import ConfigError
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import method_flags
 from .._job._collectives import Collectives
-from .._job._copies import copy_weights
-from .._replica import _shards
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from ._comparison import Comparison, compare_final_weights
-from ._driver import Driver
+from ._driver import Circumstances, Driver
+from ._exchange import Exchange
+from ._sampler import Sampler
 from ._snapshot import Snapshot
 
 UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
     "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
 )
-_SAMPLED_TENSORS = 8
-_SAMPLED_ELEMENTS = 128  # of each
 _SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
 
 
@@ -48,6 +46,10 @@ class _Load(enum.Enum):
 class Part:
     """Has its own session, so that a round never changes weights that another loss still needs.
 
+    If the method has a shared model, the parameters are the site's own only from a training pass
+    until the optimizer's step. If any site keeps its state in host memory, that exchange would take
+    too long, and they become the shared model only when the script evaluates, saves or loads.
+
     All ranks of the job call each method together, unless noted.
 
     Attributes:
@@ -55,36 +57,72 @@ class Part:
         ids: The identities of the parameters.
         stage: That of the current step.
         steps: The completed steps.
+        method: The properties of the job's method.
+        has_equal_weights: Whether the sites are certain to compute gradients at the same weights.
     """
 
     def __init__(
-        self, replica: Replica, ranks: Ranks, collectives: Collectives, first_step_s: float
+        self, replica: Replica, ranks: Ranks, collectives: Collectives, circumstances: Circumstances
     ) -> None:
         settings = collectives.network.settings
         self.replica = replica
         self.ids = set(map(id, replica.parameters.values()))
         self.stage = Stage.COMPUTED
         self.steps = 0
+        self.method = method_flags(settings.method, settings.steps_per_epoch)
+        self.has_equal_weights = circumstances.needs_equal_weights or (
+            MethodFlag.EQUAL_WEIGHTS in self.method and MethodFlag.LOOKAHEAD not in self.method
+        )
         self._ranks = ranks
         self._collectives = collectives
-        self._method = method_flags(settings.method, settings.steps_per_epoch)
         self._losses: list[torch.Tensor] = []
         self._load = _Load.NOTHING
-        parameters = list(replica.parameters.values())
-        self._sampled = parameters[:: -math.ceil(len(parameters) / _SAMPLED_TENSORS)]
-        self._initial = self._fingerprint()
+        self._sampler = Sampler(list(replica.parameters.values()))
+        self._initial = self._sampler.weights()
         self._trained = self._initial
         self._replaced = self._initial  # by the first load since the latest step
-        self._gradients = self._sample_gradients()  # of the latest step
-        self._comparison = Comparison(collectives, replica) if ranks.rank == 0 else None
-        self._driver = Driver(replica, ranks, collectives, self._method, first_step_s)
+        self._gradients = self._sampler.gradients()  # of the latest step
+        self._driver = Driver(replica, ranks, collectives, self.method, circumstances)
+        self._exchange: Exchange | None = None  # not while `auto` averages gradients
+        self._comparison: Comparison | None = None
+        if ranks.rank == 0:
+            self._comparison = Comparison(collectives, replica, self._driver.model.checksums)
+        if not self._driver.precedes_optimizer:
+            self._begin_exchange()
+
+    @property
+    def has_shared_model(self) -> bool:
+        """Whether the sites take their own steps, and return to a shared model after each."""
+        return self._exchange is not None
+
+    def before_forward(self, module: torch.nn.Module) -> None:
+        """Any rank may call this alone, like the next three."""
+        if self._exchange:
+            self._exchange.before_forward(module)
+
+    def before_backward(self) -> None:
+        if self._exchange:
+            self._exchange.before_backward()
+
+    def before_access(self) -> None:
+        """Show the shared model, if there is one."""
+        if self._exchange:
+            self._exchange.show_shared()
+
+    def before_load(self) -> None:
+        if self._load == _Load.NOTHING:
+            self._replaced = self._sampler.weights()
+        self._load = _Load.TRAINED_WEIGHTS if self._is_as_trained() else _Load.OTHER_WEIGHTS
+        self.before_access()
 
     def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
         """Average the gradients if the site has just done so, and the method requires it."""
-        if loss is not None and MethodFlag.LOSS in self._method:
+        if loss is not None and MethodFlag.LOSS in self.method:
             self._losses.append(loss)
         if self.stage == Stage.IDLE:
             self.stage = Stage.COMPUTED
+        if self._exchange and is_reduced:
+            self._exchange.after_backward()
         if not (is_reduced and self._driver.precedes_optimizer) or self.stage == Stage.BEGUN:
             return
         self._collectives.clock += 1
@@ -97,20 +135,32 @@ class Part:
                 gradient.fill_(math.nan)  # as with DDP, so that all sites skip the step
         is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
         self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
+        if self.stage == Stage.BEGUN:
+            self._begin_exchange()
+
+    def before_step(self) -> None:
+        if self._exchange:
+            self._exchange.before_step()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        self._gradients = self._sample_gradients()
+        self._gradients = self._sampler.gradients()
         self._collectives.clock += 1
         self.replica.follow(optimizer)
         if self.stage == Stage.COMPUTED:
             self._driver.before_step(self._take_loss())
-        self._driver.after_step()
-        if self.stage == Stage.BEGUN and MethodFlag.LOOKAHEAD in self._method:
+        if self._exchange is None:
+            self._driver.after_step()
+        else:
+            self._exchange.before_round()
+            if self._driver.model.commit_edits() and self._comparison:
+                self._comparison.is_edited = True
+            self._driver.after_step(shows_shared=self._exchange.is_eager)
+            self._exchange.after_step()
             self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
         self.stage = Stage.IDLE
         self.steps += 1
         self._load = _Load.NOTHING
-        self._trained = self._fingerprint()
+        self._trained = self._sampler.weights()
         if self._comparison:
             self._comparison.after_step(self.steps)
 
@@ -119,13 +169,15 @@ class Part:
 
         If the script has dropped the DDP wrapper, any step is its own business, as with DDP.
         """
-        new = self._sample_gradients().float()
+        if self._exchange and is_wrapped:
+            self._exchange.after_step()
+        new = self._sampler.gradients().float()
         if not new.any():
             return
         old = self._gradients.to(new)
         if is_wrapped and new @ old <= _SAME_DIRECTION * new.norm() * old.norm():
             raise ConfigError(UNSEEN_BACKWARD)
-        self._trained = self._fingerprint()
+        self._trained = self._sampler.weights()
 
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
@@ -134,45 +186,46 @@ class Part:
             self._driver.after_step()
         elif self.stage == Stage.BEGUN:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")
+        self.before_access()
         load = self._load
         own = Snapshot(self.replica)
         try:
-            if MethodFlag.LOOKAHEAD in self._method and self._was_edited_anywhere():
-                with torch.no_grad():  # the shared model lacks the script's change
-                    copy_weights(self._collectives, list(self.replica.parameters.values()))
-            else:
+            if MethodFlag.LOOKAHEAD not in self.method:
                 self._driver.load_average()
             yield
         finally:
+            self.before_access()  # after a pass in the block
             own.restore()
             self._load = load  # the end of the block has undone its loads
 
     def finish(self) -> float:
         """Return how far the sites' final weights are apart, as `compare_final_weights` does."""
-        final = self._fingerprint() if self._load == _Load.NOTHING else self._replaced
+        self.before_access()
+        final = self._sampler.weights() if self._load == _Load.NOTHING else self._replaced
         if final.is_meta or final.shape != self._trained.shape:
             final = self._trained  # the script has freed or resized them
         samples = [self._initial, self._trained, final]
         distance = compare_final_weights(self._collectives, samples)
         if self._comparison:
-            self._comparison.finish(distance, self.steps, MethodFlag.LOOKAHEAD in self._method)
+            self._comparison.finish(distance)
         return distance
 
-    def before_load(self) -> None:
-        """Note that the script loads weights. Any rank may call this alone."""
-        if self._load == _Load.NOTHING:
-            self._replaced = self._fingerprint()
-        self._load = _Load.TRAINED_WEIGHTS if self._is_as_trained() else _Load.OTHER_WEIGHTS
-
     def was_replaced(self) -> bool:
-        """Return whether the script continues from loaded weights. Does not communicate."""
+        """Return whether a load has made the method's state obsolete. Does not communicate."""
+        if self._exchange:  # it is an edit
+            return False
         if self._load == _Load.OTHER_WEIGHTS:
             return not self._is_as_trained()
         return self._load == _Load.TRAINED_WEIGHTS
 
     def before_save(self) -> None:
-        """Warn if the weights are unlike the other sites'. Any rank may call this alone."""
-        if self._comparison:
+        """Show the shared model, or else warn if the weights are unlike the other sites'.
+
+        Any rank may call this alone.
+        """
+        if self._exchange:
+            self._exchange.show_shared()
+        elif self._comparison:
             self._comparison.warn_if_far()
 
     def describe_plan(self) -> str:
@@ -185,15 +238,16 @@ class Part:
         return f"{plan['bits']:.2g} bits per parameter with a period of {plan['period']}"
 
     def close(self) -> None:
-        """Disconnect. Each site keeps its weights. Any rank may call this alone."""
+        """Disconnect. Any rank may call this alone."""
         self._driver.close()
         if self._comparison:
             self._comparison.close()
 
-    def _was_edited_anywhere(self) -> bool:
-        """Return whether any rank has changed its weights since the latest step."""
-        was_edited = self.was_replaced() or not self._is_as_trained()
-        return any(self._collectives.gather("a check for changed weights", was_edited))
+    def _begin_exchange(self) -> None:
+        if MethodFlag.LOOKAHEAD in self.method and self._exchange is None:
+            self._exchange = Exchange(
+                self.replica, self._driver.model, self._collectives, self._sampler
+            )
 
     def _take_loss(self) -> float:
         """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""
@@ -204,25 +258,5 @@ class Part:
         loss = float(self._ranks.sum(own)) / self._ranks.size
         return loss if math.isfinite(loss) else math.inf
 
-    def _fingerprint(self) -> torch.Tensor:
-        return _join([_first_elements(parameter) for parameter in self._sampled])
-
-    def _sample_gradients(self) -> torch.Tensor:
-        return _join(
-            torch.zeros_like(_first_elements(parameter))
-            if parameter.grad is None or parameter.grad.is_sparse
-            else _first_elements(parameter.grad)
-            for parameter in self._sampled
-        )
-
     def _is_as_trained(self) -> bool:
-        return torch.equal(self._fingerprint().to(self._trained), self._trained)
-
-
-def _first_elements(tensor: torch.Tensor) -> torch.Tensor:
-    return _shards.local(tensor).detach().reshape(-1)[:_SAMPLED_ELEMENTS]
-
-
-def _join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    first, *others = tensors
-    return torch.cat([first, *(one.to(first.device) for one in others)])
+        return torch.equal(self._sampler.weights().to(self._trained), self._trained)

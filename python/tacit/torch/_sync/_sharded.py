@@ -7,7 +7,8 @@ import collections
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -18,10 +19,29 @@ from .._device._kernels import HostKernels, kernels_for
 from .._device._terms import Term
 from .._device._update import Matrix, Piece, Update
 from .._replica._checksums import add_model_checksum
-from .._replica._flat import PIECE, FlatView, concatenate, part, pieces
+from .._replica._flat import PIECE, FlatView, concatenate
 from .._replica._ranks import Ranks
 from .._replica._waves import Wave, plan_waves
+from ._local import Holding, LocalState
 from ._ownership import MAX_SHIFT, Ownership
+
+_EDIT_MEMORY = 0.95  # per round, so that an edit after every tenth is not unusual
+
+
+@dataclasses.dataclass
+class _Edits:
+    """What the script's edits mean for the next round."""
+
+    is_replaced: bool = False  # the mean in flight belongs to an earlier model
+    zeroed: torch.Tensor | None = None  # nonzero for the local weights that must not receive it
+    prunes_regularly: bool = False  # the previous round had such weights too
+    recent_norms: Sequence[float] = (0, 0)  # the two largest, in ascending order
+
+    def after_round(self) -> None:
+        self.prunes_regularly = self.zeroed is not None
+        self.recent_norms = [_EDIT_MEMORY * norm for norm in self.recent_norms]
+        self.is_replaced = False
+        self.zeroed = None
 
 
 class _Plan(NamedTuple):
@@ -32,15 +52,19 @@ class _Plan(NamedTuple):
 class ShardedState:
     """Implements `tacit_storage.run_pass`. All methods are collective.
 
-    Each rank owns segments of the shared model, of the residual and of the drift. The trained model
-    is `shared + drift`, plus the change that training has made since the last pass. The segments
-    follow the model's shards, if any, so ranks exchange only the weights at their ends.
+    Each rank owns segments of the model. It keeps their residual, computes their part of each
+    round, and sends the resulting shared model and drift to the ranks that hold those weights. The
+    segments follow the model's shards, if any, so ranks then exchange only the ends.
 
     Args:
         model: The trained weights.
         ranks: The site's ranks.
         on_device: Whether to keep the state with the model, instead of in host memory.
         row_moments: Like `Replica.row_moments`, for the indices of tensors.
+
+    Attributes:
+        local: The rest of the state.
+        shows_shared: Whether a round should leave the shared model in the tensors.
     """
 
     def __init__(
@@ -68,81 +92,121 @@ class ShardedState:
             for owned in self._owned(model.span)
         ]
         self._offsets = [0, *itertools.accumulate(map(len, self._held))]
-        self._shared = torch.zeros(self._offsets[-1], dtype=torch.float32, device=self._device)
-        self._residual = torch.zeros_like(self._shared)
-        self._drift = torch.zeros_like(self._shared, dtype=torch.bfloat16)
-        self._written = model  # knows the precision with which the last pass has written
-        with self._passing():
-            for wave in self._waves(model, []):
-                for span, values in zip(wave.spans, wave.read(model, self._device)):
-                    self._part(self._shared, span).copy_(values)
+        self.local = LocalState(model, self._device, self._kernels)
+        self.shows_shared = True
+        self._mean_norm = 0.0  # of the last round
+        self._residual = self.local.shared.new_zeros(self._offsets[-1])
+        self._edits = _Edits()
+
+    @staticmethod
+    def max_bytes(model: FlatView, ranks: Ranks) -> int:
+        """Return the size of a rank's state: shared model, drift, progress and residual."""
+        return (4 + 2 + 4) * len(model.local.span) + 4 * len(model.span) // ranks.size
+
+    @property
+    def overwrites_mean(self) -> bool:
+        """Whether the next `TACIT_PASS_SEND` sets `is_overwritten`."""
+        edits = self._edits
+        return edits.is_replaced or (edits.zeroed is not None and not edits.prunes_regularly)
 
     def run(self, kind: PassKind, update: Update, model: FlatView) -> torch.Tensor | None:
         """Run a pass. If it measures anything, return its squared norm followed by its samples."""
-        with self._passing():
-            if kind == PassKind.SEND:
-                return self._ranks.sum(self._take_update(model, update))
+        if self._edits.is_replaced:
+            update = dataclasses.replace(update, mean=[])
+        if update.mean:
+            self._mean_norm = update.mean_norm
+            self._limit_edits()
+        with self.local.computing():
             if kind == PassKind.MEASURE:
-                return self._ranks.sum(_to_host(self._squared_norm()))
+                return self._ranks.sum(_to_host(self._squared_norm(model)))
+            if kind == PassKind.SEND:
+                with self._keeping_zeros():
+                    sums = self._ranks.sum(self._take_update(model, update))
+                self._edits.after_round()
+                return sums
             if kind == PassKind.APPLY:
-                self._apply(model, update)
-            else:
-                if kind == PassKind.COMMIT:
-                    self._shared += self._residual
-                self.reset(model)
+                with self._keeping_zeros():
+                    self._apply(model, update)
+                return None
+            if kind == PassKind.COMMIT:
+                self._update_state(model, [], lambda piece: piece.shared.add_(piece.residual))
+            self._residual.zero_()
+            self.local.clear_offset()
             return None
 
-    def reset(self, model: FlatView) -> None:
-        """Run `TACIT_PASS_RESET`."""
-        with self._passing():
-            self._write_shared(model)
+    def commit_edits(self, model: FlatView) -> bool:
+        """After a step, apply the edits that have preceded it, and return whether there are any.
+
+        Pending updates must not undo an edit. After a projection, such as a clamp, which is small
+        or recurs, only the weights that it has set to zero lose their updates. After any other
+        edit, such as a rollback, all weights do.
+        """
+        local = self.local
+        is_large = local.edit_norm > local.max_edit_norm  # the own weights then lack the offset
+        square = local.edit_norm**2 / (1 if model.is_sharded else self._ranks.size)
+        zeroed = local.commit_edits()
+        votes = torch.tensor([square, zeroed is not None], dtype=torch.float64, device="cpu")
+        total, prunes = self._ranks.sum(votes).tolist()
+        norm = math.sqrt(total)
+        if norm > local.max_edit_norm:
+            self._edits.is_replaced = True
             self._residual.zero_()
-            self._drift.zero_()
-            self._written = model
+            if not is_large:
+                local.clear_offset()
+        elif prunes:
+            self._prune(model, torch.zeros_like(local.drift) if zeroed is None else zeroed)
+        self._edits.recent_norms = sorted([*self._edits.recent_norms, norm])[1:]
+        self._limit_edits()
+        return norm != 0
 
-    def load_shared(self, model: FlatView) -> None:
-        """Write the shared model to tensors that are restored before the next pass."""
-        self._write_shared(model)
+    def take_as_shared(self) -> None:
+        """Treat the own weights, which must be equal on all ranks, as a new shared model."""
+        self.local.max_edit_norm = -1
+        self.local.holding = Holding.SHARED
 
-    def checksum(self, span: range) -> int:
+    def checksum(self, model: FlatView, span: range) -> int:
         """Implement `tacit_storage.checksum`. Each rank reads only its own part."""
         total = torch.zeros(1, dtype=torch.int64, device=self._device)
-        for owned in self._owned(span):
-            add_model_checksum(total, owned, self._part(self._shared, owned))
+        for piece, values in self._read_owned(model.over(self.local.shared), span):
+            add_model_checksum(total, piece, values)
         return int(self._ranks.sum(_to_host(total)))
 
-    def read(self, span: range, values: torch.Tensor | None) -> None:
-        """Copy a range of the shared model to the host memory of rank 0."""
-        for owner, common, staged in self._staged_parts(span, values):
-            if owner == self._ranks.rank:
-                _to_host(self._part(self._shared, common), staged)
-            self._ranks.move(staged, owner, 0)
+    def _limit_edits(self) -> None:
+        self.local.max_edit_norm = max(self._mean_norm / 2, 2 * self._edits.recent_norms[0])
 
-    def write(self, span: range, values: torch.Tensor | None) -> None:
-        """Invert `read`."""
-        for owner, common, staged in self._staged_parts(span, values):
-            self._ranks.move(staged, 0, owner)
-            if owner == self._ranks.rank:
-                _staging.copy(self._part(self._shared, common), staged)
+    def _prune(self, model: FlatView, zeroed: torch.Tensor) -> None:
+        for span, mask in self._read_owned(model.over(zeroed), self._span):
+            self._part(span).masked_fill_(mask != 0, 0)
+        earlier = self._edits.zeroed
+        self._edits.zeroed = zeroed if earlier is None else earlier.add_(zeroed)
+
+    @contextlib.contextmanager
+    def _keeping_zeros(self) -> Iterator[None]:
+        """Keep the mean that was in flight during an edit away from the pruned weights."""
+        if self._edits.zeroed is None:
+            yield
+            return
+        mask = self._edits.zeroed.bool().logical_and_(self.local.shared == 0)
+        yield
+        self.local.shared.masked_fill_(mask, 0)
+        self.local.drift.masked_fill_(mask, 0)
+        self.local.holding = Holding.NOTHING
 
     def _apply(self, model: FlatView, update: Update) -> None:
         mean = self._distribute(update.mean)
         own = self._distribute(update.own)
 
         def apply_piece(piece: Piece) -> None:
-            span = piece.span
-            piece.model.sub_(self._written.round(span, piece.start()))
-            self._kernels.add_all(mean, span, piece.shared)
-            self._kernels.add_all(own, span, piece.residual)
+            self._kernels.add_all(mean, piece.span, piece.shared)
+            self._kernels.add_all(own, piece.span, piece.residual)
             piece.drift.copy_(update.share * piece.residual)
-            piece.model.add_(model.round(span, piece.start()))
 
-        self._update_model(model, [], apply_piece)
+        self.local.put_away(model)
+        self._update_state(model, [], apply_piece)
 
-    def _squared_norm(self) -> torch.Tensor:
-        total = self._shared.new_zeros(1)
-        for span in self._own_pieces():
-            values = self._part(self._shared, span)
+    def _squared_norm(self, model: FlatView) -> torch.Tensor:
+        total = self._residual.new_zeros(1)
+        for _, values in self._read_owned(model.over(self.local.shared), self._span):
             total += values.dot(values)
         return total
 
@@ -173,12 +237,16 @@ class ShardedState:
         )
         send = self._kernels.sender(on_device, results.view(torch.float32).zero_())
 
+        self.local.show_own(model)
+        written = self.local.written
+
         def send_piece(piece: Piece) -> None:
-            if self._written.rounds(piece.span):  # the rounding error is not a change
-                piece.model.sub_(self._written.round(piece.span, piece.start())).add_(piece.start())
+            if written.rounds(piece.span):  # the rounding error is not a change
+                piece.model.sub_(written.round(piece.span, piece.start())).add_(piece.start())
             send(piece)
 
-        self._update_model(model, update.own, send_piece)
+        self.local.clear_progress()
+        self._update_state(model, update.own, send_piece, takes_model=True)
         results, moments, message = _to_host(output).split_with_sizes(sizes)
         _unpack(moments.view(torch.float32), [matrix.own for matrix in update.matrices])
         self._collect(message, blocks)
@@ -195,30 +263,41 @@ class ShardedState:
             for matrix, own in zip(matrices, parts)
         ]
 
-    # Access to the trained model.
+    # Access to the trained model and the local state.
 
-    def _update_model(
-        self, model: FlatView, message: list[Term], function: Callable[[Piece], None]
+    def _update_state(
+        self,
+        model: FlatView,
+        message: list[Term],
+        function: Callable[[Piece], object],
+        takes_model: bool = False,
     ) -> None:
-        """Let a function change each piece of the model on its owner."""
+        """Let a function change each piece of the state on its owner.
 
-        def update(span: range, values: torch.Tensor) -> torch.Tensor:
-            piece = Piece(span, values, *self._state_of(span))
-            try:
-                function(piece)
-            except BaseException:
-                # The parameters may hold an intermediate result, and the script may yet save them.
-                values.copy_(piece.shared)
-                raise
-            return values
+        If it takes the model, it may overwrite that. The tensors then receive the shared model
+        while each piece is in the cache.
+        """
+        shows_shared = takes_model and self.shows_shared
+        shared = model.over(self.local.shared, mirror=model if shows_shared else None)
+        drift = model.over(self.local.drift)
 
+        def update(span: range, *vectors: torch.Tensor) -> Sequence[torch.Tensor]:
+            piece = Piece(span, vectors[-1], vectors[0], self._part(span), vectors[1])
+            function(piece)
+            return piece.shared, piece.drift
+
+        self.local.holding = Holding.NOTHING
+        views = [shared, drift, model] if takes_model else [shared, drift]
         for wave in self._waves(model, message):
-            wave.write(model, map(update, wave.spans, wave.read(model, self._device)))
-        self._written = model
+            inputs = [wave.read(view, self._device) for view in views]
+            wave.write([shared, drift], map(update, wave.spans, *inputs))
+        if shows_shared:
+            self.local.holding = Holding.SHARED
 
-    def _write_shared(self, model: FlatView) -> None:
-        for wave in self._waves(model, []):
-            wave.write(model, (self._part(self._shared, span) for span in wave.spans))
+    def _read_owned(self, view: FlatView, span: range) -> Iterator[tuple[range, torch.Tensor]]:
+        """Yield this rank's pieces of a range."""
+        for wave in plan_waves(view, self._ranks, self._ownership.segments(span), self._piece, 1):
+            yield from zip(wave.spans, wave.read(view, self._device))
 
     def _waves(self, model: FlatView, message: list[Term]) -> list[Wave]:
         """Return the waves of a pass. They are reused, because planning visits every shard."""
@@ -235,14 +314,14 @@ class ShardedState:
     # Transfers between the ranks' hosts.
 
     def _change_ownership(self, new: Ownership) -> None:
-        """Move the state of the elements whose blocks have a new owner, after a new format."""
+        """Move the residual of the elements whose blocks have a new owner, after a new format."""
         if new == self._ownership:
             return
         moved: dict[tuple[int, int], list[torch.Tensor]] = collections.defaultdict(list)
         for before, source in self._ownership.segments(self._span):
             for span, target in new.segments(before):
                 if source != target and self._ranks.rank in (source, target):
-                    moved[source, target] += self._state_of(span)
+                    moved[source, target].append(self._part(span))
         for source, target in sorted(moved):
             self._move(moved[source, target], source, target)
         self._ownership = new
@@ -289,44 +368,16 @@ class ShardedState:
             self._ranks.move(packed, source, target)
             _unpack(packed.to(parts[0].device), parts)
 
-    def _staged_parts(
-        self, span: range, values: torch.Tensor | None
-    ) -> Iterator[tuple[int, range, torch.Tensor]]:
-        """Yield each owner's part of a range, and its place in host memory.
-
-        On rank 0, that place is within `values`.
-        """
-        values = (
-            torch.empty(len(span), dtype=torch.float32, device="cpu") if values is None else values
-        )
-        for common, owner in self._ownership.segments(span):
-            yield owner, common, part(values, span, common)
-
     # This rank's state.
 
     def _owned(self, span: range) -> list[range]:
         return [one.span for one in self._ownership.segments(span) if one.owner == self._ranks.rank]
 
-    def _own_pieces(self) -> list[range]:
-        return [span for owned in self._owned(self._span) for span in pieces(owned, self._piece)]
-
-    def _state_of(self, span: range) -> list[torch.Tensor]:
-        return [self._part(vector, span) for vector in (self._shared, self._residual, self._drift)]
-
-    def _part(self, vector: torch.Tensor, span: range) -> torch.Tensor:
+    def _part(self, span: range) -> torch.Tensor:
+        """Return a part of the residual."""
         index = bisect.bisect_right(self._held, span.start, key=lambda held: held.start) - 1
         first = self._offsets[index] + span.start - self._held[index].start
-        return vector[first : first + len(span)]
-
-    @contextlib.contextmanager
-    def _passing(self) -> Iterator[None]:
-        """Run a pass in float32."""
-        with (
-            torch.inference_mode(False),
-            torch.no_grad(),
-            torch.autocast(self._device.type, enabled=False),
-        ):
-            yield
+        return self._residual[first : first + len(span)]
 
 
 def _unpack(packed: torch.Tensor, vectors: list[torch.Tensor]) -> None:
@@ -334,7 +385,7 @@ def _unpack(packed: torch.Tensor, vectors: list[torch.Tensor]) -> None:
         torch._foreach_copy_(vectors, packed.split_with_sizes(list(map(len, vectors))))
 
 
-def _to_host(tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
-    out = torch.empty_like(tensor, device="cpu") if out is None else out
+def _to_host(tensor: torch.Tensor) -> torch.Tensor:
+    out = torch.empty_like(tensor, device="cpu")
     _staging.copy(out.view(-1), tensor.view(-1))
     return out

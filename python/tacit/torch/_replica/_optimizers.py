@@ -1,0 +1,115 @@
+"""Finds out how a script's optimizer behaves, by stepping copies of it on small tensors."""
+
+import collections
+import contextlib
+import importlib
+import inspect
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import torch
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map
+
+from .._device import _streams
+from . import _shards
+from ._replica import Replica
+
+_MAX_COPIED_SIZE = 4096
+_SAMPLES = 1024
+_PROBE_STEPS = 12  # more than the usual period of slow weights
+
+
+def find_weight_copy(replica: Replica) -> str | None:
+    """After a step, return the name of any state with which the optimizer restores the weights.
+
+    Rounds would not change it, so it would pull each site back to its own path. Master weights
+    are synchronized, and copies that are only written, such as an average, do no harm.
+    """
+    optimizer = replica.optimizer
+    copies = set(map(id, replica.masters.all_copies()))
+    for group in optimizer.param_groups:
+        stateful = (p for p in group["params"] if optimizer.state.get(p))
+        parameter = max(stateful, key=torch.numel, default=None)
+        state = optimizer.state[parameter] if parameter is not None else {}
+        for key, value in state.items() if isinstance(state, dict) else ():
+            if id(value) in copies or not _resembles(value, parameter):
+                continue
+            with contextlib.suppress(Exception):  # from a third party's step
+                if _follows(optimizer, group, key, _shards.local(value).device):
+                    return str(key)
+    return None
+
+
+def _resembles(value: object, parameter: Any) -> bool:
+    if not (isinstance(value, torch.Tensor) and value.numel() == parameter.numel() > 1):
+        return False
+    one, other = (
+        _shards.local(tensor).detach().reshape(-1)[:_SAMPLES].cpu().float()
+        for tensor in (value, parameter)
+    )
+    return one.shape == other.shape and bool(torch.cosine_similarity(one, other, dim=0) > 0.7)
+
+
+def _follows(optimizer: Optimizer, group: dict[str, Any], key: str, device: torch.device) -> bool:
+    """Return whether the weights move along with a shift of that state."""
+    generator = torch.Generator().manual_seed(0)
+    values = torch.randn(3, 16, 16, generator=generator, dtype=torch.float32, device="cpu")
+    weights, gradient, shift = values.to(device)
+    options = {name: value for name, value in group.items() if name != "params"}
+    ends = []
+    for factor in (0, 100):
+        parameter = torch.nn.Parameter(weights.clone())
+        copy = empty_copy(optimizer)
+        copy.param_groups = [tree_map(isolated, options) | {"params": [parameter]}]
+        with unobserved(device):
+            for step in range(1 + _PROBE_STEPS):
+                parameter.grad = 0.01 * gradient
+                copy.step()
+                if step == 0:
+                    state = copy.state[parameter][key]
+                    if not _resembles(state, parameter):
+                        return False
+                    state.data.add_(shift.view_as(state), alpha=factor)
+        ends.append(parameter.detach().flatten())
+    return bool(torch.cosine_similarity(ends[1] - ends[0], shift.flatten(), dim=0) > 0.9)
+
+
+def empty_copy(optimizer: Optimizer) -> Optimizer:
+    """Return a copy without state, hooks or any means to change the script's tensors."""
+    copy = object.__new__(type(optimizer))
+    for name, value in vars(optimizer).items():
+        if name.startswith("_optimizer_") and name.endswith("_hooks"):
+            vars(copy)[name] = collections.OrderedDict()
+        # A scheduler adds `step`, and GradScaler the last two.
+        elif name not in ("state", "param_groups", "step", "grad_scale", "found_inf"):
+            vars(copy)[name] = tree_map(isolated, value)
+    copy.state = collections.defaultdict(dict)
+    return copy
+
+
+def isolated(value: object) -> object:
+    """Return a value that a copy of an optimizer may change, or None."""
+    if isinstance(value, torch.Tensor):
+        is_option = value.numel() <= _MAX_COPIED_SIZE and not value.requires_grad
+        return value.clone() if is_option else None
+    leads_to_weights = isinstance(value, torch.nn.Module) or hasattr(value, "param_groups")
+    return None if leads_to_weights or inspect.ismethod(value) else value
+
+
+@contextlib.contextmanager
+def unobserved(device: torch.device) -> Iterator[None]:
+    """Hide the steps in a block from global hooks, the compiler and the random generators."""
+    hooks = importlib.import_module("torch.optim.optimizer")
+    has_generator = device.type != "cpu" and hasattr(_streams.module_of(device), "get_rng_state")
+    generators = {"devices": [device], "device_type": device.type} if has_generator else {}
+    with (
+        mock.patch.object(hooks, "_global_optimizer_pre_hooks", {}),
+        mock.patch.object(hooks, "_global_optimizer_post_hooks", {}),
+        torch.compiler.set_stance("force_eager"),
+        torch.random.fork_rng(**generators or {"devices": [], "device_type": "cpu"}),
+        torch.inference_mode(False),
+        torch.autocast(device.type, enabled=False),
+    ):
+        yield

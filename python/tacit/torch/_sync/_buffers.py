@@ -1,0 +1,103 @@
+"""Extends DDP's broadcast of a model's buffers to the other sites."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from .._job._collectives import Collectives
+from .._job._copies import copy_weights
+from .._job._payloads import pack, unpack
+from .._replica._checksums import checksum
+from ._reports import INTERVAL, Reports
+
+_MODULUS = 2**31 - 1  # a prime, which shortens the checksums
+_BYTES_PER_PARAMETER = 0.001  # in each step, on average; a round has at least 0.003
+
+
+class Buffers:
+    """Sends rank 0's buffers to the sites whose own differ. All methods are collective.
+
+    In training, they arrive with a delay, and on a small share of the link. Buffers that all sites
+    compute alike, such as a queue of gathered features, are never sent. An evaluation waits for
+    them, so that all ranks get the same result.
+
+    Args:
+        collectives: Those of the script.
+        wrapper: A DistributedDataParallel that broadcasts its buffers.
+    """
+
+    def __init__(self, collectives: Collectives, wrapper: Any) -> None:
+        network = collectives.network
+        self._collectives = collectives
+        self._module: torch.nn.Module = wrapper.module
+        self._ignored = set(wrapper.parameters_to_ignore)
+        self._allowance = _BYTES_PER_PARAMETER * sum(p.numel() for p in wrapper.parameters())
+        self._credit = 0.0
+        self._steps = 0
+        self._evaluated_step = -1
+        self._copied_step = -1
+        self._posted: list[int] | None = None  # the checksums in the last report
+        self._next = 0  # the index of the buffer whose turn it is
+        is_leader = network.rank == network.sites[network.site][0]
+        self._reports = Reports(collectives, "buffers") if is_leader else None
+        copy_weights(collectives, self._tensors())  # the script may have calibrated them
+
+    def after_step(self) -> None:
+        self._steps += 1
+        if self._reports is None:
+            return
+        self._credit += self._allowance
+        self._reports.pump()
+        if self._steps % INTERVAL:
+            return
+        tensors = self._tensors()
+        reports = self._reports.receive() if self._posted is not None else {}
+        sent: list[int] = []
+        if 0 in reports:
+            (_, sizes), payload = reports[0]
+            self._store(tensors, sizes, payload)
+        elif self._posted is not None:
+            sent = self._choose(tensors, [header[0] for header, _ in reports.values()])
+        self._posted = [checksum(one) % _MODULUS for one in tensors]
+        sizes = [[index, tensors[index].nbytes] for index in sent]
+        self._reports.post([self._posted, sizes], pack([tensors[index] for index in sent]))
+
+    def before_evaluation(self) -> None:
+        """Copy the buffers, unless the script evaluates in every step, as a part of training."""
+        if self._steps > self._evaluated_step + 1:
+            copy_weights(self._collectives, self._tensors())
+            self._copied_step = self._steps
+        self._evaluated_step = self._steps
+
+    def close(self) -> None:
+        """Any rank may call this alone."""
+        if self._reports:
+            self._reports.close()
+
+    def _tensors(self) -> list[torch.Tensor]:
+        return [one for name, one in self._module.named_buffers() if name not in self._ignored]
+
+    def _choose(self, tensors: Sequence[torch.Tensor], others: list[list[int]]) -> list[int]:
+        """On rank 0, return the buffers that have differed and that the credit allows, in turn."""
+        assert self._posted is not None
+        by_buffer = list(zip(self._posted, *others))[: len(tensors)]
+        differing = [index for index, sums in enumerate(by_buffer) if len(set(sums)) > 1]
+        chosen = []
+        for index in sorted(differing, key=lambda one: one < self._next):
+            if self._credit <= 0:
+                break
+            self._credit -= tensors[index].nbytes
+            self._next = index + 1
+            chosen.append(index)
+        self._credit = min(self._credit, 0)
+        return chosen
+
+    def _store(
+        self, tensors: Sequence[torch.Tensor], sizes: list[list[int]], payload: bytearray
+    ) -> None:
+        """Take rank 0's buffers, unless a copy has brought newer ones. DDP passes them on."""
+        if self._copied_step >= self._steps - INTERVAL:
+            return
+        if all(index < len(tensors) and tensors[index].nbytes == size for index, size in sizes):
+            unpack(payload, [tensors[index] for index, _ in sizes])

@@ -1,0 +1,38 @@
+"""Reads a few weights or gradients, to notice a change at little cost."""
+
+import math
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from .._replica import _shards
+
+_TENSORS = 8
+_ELEMENTS = 128  # of each
+
+
+class Sampler:
+    """Its results are on the device, so it does not wait for that."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters = parameters[:: -math.ceil(len(parameters) / _TENSORS)]
+
+    def weights(self) -> torch.Tensor:
+        return _join(map(_first_elements, self._parameters))
+
+    def gradients(self) -> torch.Tensor:
+        return _join(
+            torch.zeros_like(_first_elements(parameter))
+            if parameter.grad is None or parameter.grad.is_sparse
+            else _first_elements(parameter.grad)
+            for parameter in self._parameters
+        )
+
+
+def _first_elements(tensor: torch.Tensor) -> torch.Tensor:
+    return _shards.local(tensor).detach().reshape(-1)[:_ELEMENTS]
+
+
+def _join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    first, *others = tensors
+    return torch.cat([first, *(one.to(first.device) for one in others)])

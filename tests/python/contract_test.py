@@ -312,6 +312,117 @@ def test_pruned_weights_stay_zero(plan):
     assert launch.results_of(ranks) == 3 * [[True, True]]
 
 
+def prune_after_a_pass(is_synchronized):
+    """End an epoch with a leftover batch. Then evaluate a moving average, prune and continue."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    weight = model.module[2].weight
+    for index in range(21):
+        with contextlib.nullcontext() if is_synchronized or index % 2 else model.no_sync():
+            loss_of(model, index).backward()
+        if index % 2:
+            optimizer.step()
+            optimizer.zero_grad()
+    stored = weight.detach().clone()
+    model.eval()
+    weight.data.normal_()
+    weight.data.copy_(stored)[128:] = 0
+    saved = checksum_of(model.state_dict().values())
+    weight.register_hook(lambda gradient: gradient * (torch.arange(256) < 128)[:, None])
+    train(model.train(), adam(model.parameters()), range(30))
+    return saved, bool(weight[128:].any())
+
+
+def prune_after_a_forward_pass():
+    model = DistributedDataParallel(wide_model())
+    train(model, adam(model.parameters()), range(10))
+    loss_of(model, 10)
+    model.module[2].weight.data[-1] = 0
+    state = model.state_dict()
+    return checksum_of(state.values()), bool(state["module.2.weight"][-1].any())
+
+
+def prune_after_passes():
+    return prune_after_a_pass(False), prune_after_a_pass(True), prune_after_a_forward_pass()
+
+
+def test_an_edit_after_a_pass_without_a_step_applies_exactly():
+    first, second = launch.results_of(launch.attempt(prune_after_passes, flags=sparse()))
+    assert first == second
+    assert [has_returned for _, has_returned in first] == 3 * [False]
+
+
+def train_perturbed(case):
+    """Compute gradients at other weights, as with weight noise or SAM."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    noise = torch.Generator().manual_seed(0)
+    for step in range(60):
+        if case == "sam":
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+        shifts = [
+            0.05 * p.grad if case == "sam" else 0.01 * torch.randn(p.shape, generator=noise)
+            for p in model.parameters()
+        ]
+        for parameter, shift in zip(model.parameters(), shifts):
+            parameter.data += shift
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        for parameter, shift in zip(model.parameters(), shifts):
+            parameter.data -= shift
+        optimizer.step()
+    assert validate(model) < 0.3
+    return checksum_of(model.parameters())
+
+
+def train_with_perturbations():
+    return [train_perturbed("noise"), train_perturbed("sam")]
+
+
+@pytest.mark.parametrize("is_periodic", [False, True], ids=["auto", "period 3"])
+def test_a_perturbation_that_is_undone_before_the_step_is_not_an_edit(is_periodic):
+    flags = {"method": PERIODIC} if is_periodic else sparse()
+    first, second = launch.results_of(launch.attempt(train_with_perturbations, flags=flags))
+    assert first == second
+
+
+def load_after_short_spikes():
+    """Return the validation loss of a checkpoint, and the highest after each return to it."""
+    model = DistributedDataParallel(wide_model())
+    train(model, adam(model.parameters()), range(40))
+    good = copy.deepcopy(model.state_dict())
+    losses = [validate(model)]
+    for steps in (1, 3, 2, 1):
+        train(model.train(), torch.optim.Adam(model.parameters(), 0.05), range(steps))
+        model.load_state_dict(good)
+        train(model, torch.optim.Adam(model.parameters(), 1e-5), range(12))
+        losses.append(validate(model))
+    return losses
+
+
+@pytest.mark.parametrize("period", [1, 4])
+def test_pending_updates_do_not_undo_a_load(period):
+    flags = {"method": launch.planned({"bits": 0.3, "to": period})}
+    for before, *after in launch.results_of(launch.attempt(load_after_short_spikes, flags=flags)):
+        assert max(after) < 1.05 * before
+
+
+def edit_when_the_link_slows_down():
+    model = DistributedDataParallel(Weights(torch.ones(100), torch.zeros(100)))
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(8):
+        take_step(model, optimizer, torch.zeros(1), torch.randn(100) + rank())
+        model.module.tensors[0].data += 1
+    return model.module.tensors[0].unique().tolist(), values_of(model)
+
+
+def test_no_edit_is_lost_when_auto_stops_averaging_gradients():
+    flags = {"method": launch.planned({"bits": 0}, {"step": 4, "bits": 1})}
+    first, second = launch.run(edit_when_the_link_slows_down, flags=flags)
+    assert first == second and first[0] == [9]
+
+
 def decay_in_a_hook():
     """Return weights without gradients that a hook has halved in each of five steps."""
     model = DistributedDataParallel(Weights(torch.ones(1000), torch.zeros(1000)))
@@ -407,7 +518,7 @@ def gather_features(first_step, gathers_losses=False):
         gathered = features.sum(1) if gathers_losses else features
         if step >= first_step:
             dist.all_gather([torch.empty_like(gathered) for _ in range(2)], gathered.detach())
-        features.square().mean().backward()
+        (features + model(torch.ones(4, 10))).square().mean().backward()
         optimizer.step()
     dist.all_gather_object(by_rank := [None, None], sums)
     return [one == other for one, other in zip(*by_rank)]
@@ -548,7 +659,7 @@ def test_summed_gradients_match_those_of_fsdp(shards):
 
 
 def set_buffers_on_rank_0():
-    """Return a buffer after each change, and a loss that depends on running statistics."""
+    """Return a buffer after each change."""
     module = make_model(norm=True)
     module.register_buffer("mask", torch.zeros(2))
     module.padding = nn.Parameter(torch.zeros(100_000), requires_grad=False)
@@ -558,16 +669,16 @@ def set_buffers_on_rank_0():
     for index, steps in enumerate([2, 41]):
         if rank() == 0:
             module.mask[index] = 1
-        train(model, optimizer, range(steps))
+        train(model.train(), optimizer, range(steps))
         seen.append(module.mask.tolist())
-    with torch.no_grad():
-        return seen, float(loss_of(model.eval(), 0, rank_of_data=0))
+        if rank() == 0:  # with DDP, this pairs with the others' next broadcast
+            with torch.no_grad():
+                loss_of(model.eval(), 0)
+    return seen
 
 
 def test_the_buffers_of_rank_0_reach_all_ranks():
-    first, *others = launch.run(set_buffers_on_rank_0, (1, 2), sparse())
-    assert first[0] == [[1, 0], [1, 1]]
-    assert others == [first, first]
+    assert launch.run(set_buffers_on_rank_0, (1, 2), sparse()) == 3 * [[[1, 0], [1, 1]]]
 
 
 def unfreeze_gradually():

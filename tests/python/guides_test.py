@@ -136,11 +136,9 @@ def test_every_block_has_a_test():
 
 
 @runs(first="tacit launch --nnodes 2 --nproc-per-node 8 train.py --lr")
-@runs(other="tacit launch train.py", code="all_reduce(validation")
-def test_a_second_machine_joins_with_the_invitation(first, other, code, tmp_path):
-    write_script(
-        f"validation_loss = torch.tensor(1.0 + dist.get_rank())\n{code}print(validation_loss)\n"
-    )
+@runs(other="tacit launch train.py")
+def test_a_second_machine_joins_with_the_invitation(first, other, tmp_path):
+    write_script("dist.all_reduce(total := torch.tensor(0.25 + dist.get_rank()))\nprint(total)\n")
     with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
         assert "tensor(1.5000)" in shell(other.replace("SECRET@HOST:PORT", machine.invitation()))
         assert "epoch 2" in machine.finish()

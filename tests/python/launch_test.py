@@ -573,22 +573,23 @@ def test_a_failure_on_another_machine_lets_a_rank_finish_saving(tmp_path):
     assert (tmp_path / "a/saved.pt").exists()
 
 
-def fail_before_the_process_group():
-    if rank() == 1:
+def fail_before_the_process_group(failing_rank):
+    if rank() == failing_rank:
         raise OSError("there is no data")
     torch.distributed.init_process_group("gloo")
     torch.nn.parallel.DistributedDataParallel(make_model())
 
 
-def start_with_a_failure():
+def start_with_a_failure(failing_rank):
     try:
-        _rank.run_in_job(Network({}), fail_before_the_process_group)
+        _rank.run_in_job(Network({}), lambda: fail_before_the_process_group(failing_rank))
     except Exception as error:
         return str(error)
 
 
-def test_a_failure_before_the_process_group_reaches_the_other_machines():
-    for message in launch.run_ranks(start_with_a_failure, (1, 1)):
+@pytest.mark.parametrize("failing_rank", [0, 1])
+def test_a_failure_before_the_process_group_reaches_the_other_machines(failing_rank):
+    for message in launch.run_ranks(start_with_a_failure, (1, 1), failing_rank=failing_rank):
         assert "there is no data" in message
 
 

@@ -94,6 +94,7 @@ def descend(sharp_curvature):
     peaks = []
     torch.manual_seed(rank())
     for _ in range(STEPS):
+        model(torch.zeros(1))  # the gradient must be that at the site's own weights
         take_step(
             model, optimizer, curvatures * weights.detach() + 0.03 * torch.randn_like(weights)
         )

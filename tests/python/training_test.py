@@ -354,13 +354,16 @@ def train_in_epochs(case):
     """Make decisions from a metric that stops improving earlier on the second site."""
     model = DistributedDataParallel(wide_model())
     optimizer = adam(model.parameters())
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
     for epoch in range(8):
         train(model, optimizer, range(6))
         metric = torch.tensor(max(5.0 - epoch, 1.0 + 3 * dist.get_rank()))
         if case == "agreed stop":
             dist.all_reduce(metric, dist.ReduceOp.MAX)
         has_stalled = metric > 5 - epoch
-        if has_stalled and case == "lr":
+        if case == "plateau":
+            scheduler.step(metric)
+        elif has_stalled and case == "lr":
             optimizer.param_groups[0]["lr"] /= 2
         elif has_stalled and case == "barrier":
             dist.barrier()
@@ -369,8 +372,11 @@ def train_in_epochs(case):
     return epoch, optimizer.param_groups[0]["lr"]
 
 
-def test_sites_make_the_same_decisions():
-    assert launch.run(train_in_epochs, flags=sparse(), case="agreed stop") == 2 * [[2, 0.002]]
+@pytest.mark.parametrize(
+    ("case", "result"), [("plateau", [7, 0.0002]), ("agreed stop", [2, 0.002])]
+)
+def test_sites_make_the_same_decisions(case, result):
+    assert launch.run(train_in_epochs, flags=sparse(), case=case) == [result, result]
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError
 from .._replica import _shards
@@ -114,6 +116,18 @@ def _route_process_groups(training: Training) -> None:
     network = training.collectives.network
     create = functools.partial(_group.create_backend, training.collectives, training.usage)
     dist.Backend.register_backend(_group.NAME, create, extended_api=True, devices=["cpu"])
+
+    def init_process_group(original: _Function, *args: Any, **kwargs: Any) -> None:
+        """Wait outside of PyTorch, which would try to reach a failed rank 0 until its timeout."""
+        timeout = inspect.signature(original).bind(*args, **kwargs).arguments.get("timeout")
+        timeout_s = (timeout or dist.constants.default_pg_timeout).total_seconds()
+        training.collectives.run("init_process_group", timeout_s=timeout_s)
+        original(*args, **kwargs)
+        training.collectives.run("the end of init_process_group", timeout_s=timeout_s)
+
+    for module in (dist, _c10d, torch.distributed.device_mesh):
+        if hasattr(module, "init_process_group"):
+            _wraps(module, "init_process_group")(init_process_group)
 
     @_wraps(_c10d, "_new_process_group_helper")
     def _(original: _Function, *args: Any, **kwargs: Any) -> Any:
@@ -231,7 +245,7 @@ def _confine_ddp(training: Training) -> None:
 
     @_wraps(DistributedDataParallel, "_pre_forward")
     def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
-        training.before_forward(wrapper.module, wrapper.will_sync_module_buffers())
+        training.before_forward(wrapper.module)
         return original(wrapper, *args, **kwargs)
 
     @_wraps(cast(Any, dist).Reducer, "prepare_for_backward")
@@ -360,7 +374,7 @@ def _save_first_site() -> None:
 
 
 def _follow_optimizers(training: Training) -> None:
-    """Keep the sites' steps equal, although their gradients differ."""
+    """Keep the sites' steps and learning rates equal, although gradients and statistics differ."""
 
     @_wraps(Optimizer, "__init__")
     def _(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
@@ -378,6 +392,12 @@ def _follow_optimizers(training: Training) -> None:
                 return optimizer.step(*args, **kwargs)
         return original(scaler, optimizer, state, *args, **kwargs)
 
+    @_wraps(ReduceLROnPlateau, "step")
+    def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
+        if training.synchronizes(scheduler.optimizer):
+            metrics = training.collectives.gather("ReduceLROnPlateau.step", float(metrics))[0]
+        original(scheduler, metrics, *args, **kwargs)
+
 
 def _show_shared_model(training: Training) -> None:
     """Cover the ways to the weights that follow a pass without a step, besides `state_dict`."""
@@ -394,7 +414,7 @@ def _show_shared_model(training: Training) -> None:
 
     @_wraps(torch, "save")
     def _(original: _Function, obj: object, *args: Any, **kwargs: Any) -> None:
-        if not torch.is_storage(obj):  # otherwise, something pickles a tensor
+        if any(isinstance(one, torch.nn.Module | torch.nn.Parameter) for one in tree_leaves(obj)):
             training.before_access()
         original(obj, *args, **kwargs)
 

@@ -50,11 +50,13 @@ class _Model:
     def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._wrapper = None if wrapper is None else weakref.ref(wrapper)
         self._versions: list[object] = []
+        self._is_in_pass = False  # a forward pass in training awaits its backward pass
+        self._earlier_features: Transfer | None = None  # from before that
         self._is_armed = False  # DDP will average the next gradients
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
         self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
         self.passes = 0  # backward passes that have computed gradients
-        self.features: Transfer | None = None  # `Usage.features` at the last forward pass
+        self.features: Transfer | None = None  # a gather between a forward and a backward pass
         self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
 
     @property
@@ -69,7 +71,14 @@ class _Model:
         if getattr(self.wrapper, "reducer", None) is reducer:
             self._is_armed = True
 
-    def before_backward(self) -> None:
+    def before_forward(self, usage: Usage, is_training: bool) -> None:
+        if not self._is_in_pass:
+            self._earlier_features = usage.features
+        self._is_in_pass = is_training
+
+    def before_backward(self, usage: Usage) -> None:
+        if self._is_in_pass and usage.features is not self._earlier_features:
+            self.features = usage.features
         self._versions = self._gradient_versions()
 
     def after_backward(self, module: Module) -> bool:
@@ -81,6 +90,7 @@ class _Model:
             return False
         self.is_reduced = self._is_armed or self._wrapper is None
         self._is_armed = False
+        self._is_in_pass = False
         self.passes += 1
         return True
 
@@ -118,10 +128,11 @@ class Training:
         self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._diverged: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # between the sites
+        self._own_steps: weakref.WeakKeyDictionary[Optimizer, int] = (
+            weakref.WeakKeyDictionary()  # with the site's own gradients
+        )
         self._parts: list[Part] = []
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
-        self._features: Transfer | None = None  # `Usage.features` at the last backward pass
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
         self._unattached_steps = 0
         self._backward_passes = 0
@@ -185,14 +196,11 @@ class Training:
         for model in self._models.values():
             model.arm(reducer)
 
-    def before_forward(self, module: Module, syncs_buffers: bool = False) -> None:
-        """Any rank may call this alone, unless DDP broadcasts the buffers."""
+    def before_forward(self, module: Module) -> None:
+        """Any rank may call this alone."""
         if (model := self._models.get(module)) is None:
             return
-        model.features = self.usage.features
-        is_evaluation = not (module.training or torch.is_grad_enabled() or self._is_averaged)
-        if syncs_buffers and is_evaluation and module in self._buffers:
-            self._buffers[module][1].before_evaluation()
+        model.before_forward(self.usage, module.training or torch.is_grad_enabled())
         for part in self._parts:
             if not part.ids.isdisjoint(model.parameters):
                 part.before_forward(module)
@@ -207,9 +215,8 @@ class Training:
                 "tacit would not see the replays of a CUDA graph that has a backward pass. Use "
                 'torch.compile(mode="reduce-overhead") instead, or turn the graphs off'
             )
-        self._features = self.usage.features
         for model in self._models.values():
-            model.before_backward()
+            model.before_backward(self.usage)
         for part in self._parts:
             part.before_backward()
 
@@ -220,12 +227,7 @@ class Training:
             raise ConfigError("the script must not train within averaged_model()")
         computed = {key for model in models for key in model.parameters}
         reduced = {key for model in models if model.is_reduced for key in model.parameters}
-        gathered = {
-            key
-            for model in models
-            if model.features is not self._features
-            for key in model.parameters
-        }
+        gathered = {key for model in models if model.features for key in model.parameters}
         self._close(
             [
                 part
@@ -236,7 +238,7 @@ class Training:
         )
         for reference in reversed(self._optimizers):  # the newest one is most likely in use
             if (optimizer := reference()) is not None:
-                self._attach(optimizer, reduced, gathered)
+                self._attach(optimizer, reduced)
         for part in self._parts:
             if part.ids & computed:
                 part.after_backward(loss, is_reduced=bool(part.ids & reduced))
@@ -268,15 +270,19 @@ class Training:
             if has_own_gradients:
                 self._check_division()
             part.after_step(optimizer)
-            if has_own_gradients and optimizer not in self._diverged:
-                self._diverged.add(optimizer)
-                self._check_weight_copy(part)
+            if has_own_gradients:
+                self._own_steps[optimizer] = self._own_steps.get(optimizer, 0) + 1
+                if self._own_steps[optimizer] in (1, 4, 32):  # the first ones may overflow
+                    self._check_weight_copy(part)
             for owner, buffers in self._buffers.values():
                 if owner is part:
                     buffers.after_step()
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
                 self._count_step()
+
+    def synchronizes(self, optimizer: Optimizer) -> bool:
+        return bool(self._parts_of(optimized_parameters(optimizer)))
 
     def has_own_gradients(self, optimizer: Optimizer) -> bool:
         """Return whether other sites may take a step that an overflow would skip on this one."""
@@ -367,16 +373,22 @@ class Training:
         models = [model for model in self._models.values() if not model.is_abandoned]
         return self._parts_of(p for model in models for p in model.parameters.values())
 
-    def _attach(self, optimizer: Optimizer, reduced: set[int], gathered: set[int]) -> None:
+    def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
         """Create a part for an optimizer's parameters that have none, once some have gradients.
 
-        It replaces the optimizer's earlier part, if the script has added parameters to it.
+        It replaces the optimizer's earlier parts, whose rounds would compete for the link. Without
+        a shared model, that would lose the other sites' steps, so it is the last resort.
         """
         trained = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
         ids = trained.difference(*(part.ids for part in self._parts))
         if not ids & reduced:
             return
-        earlier = [part for part in self._parts if part.replica.optimizer is optimizer]
+        is_full = len(self._parts) == _MAX_PARTS
+        earlier = [
+            part
+            for part in self._parts
+            if part.replica.optimizer is optimizer and (part.has_shared_model or is_full)
+        ]
         self._close(earlier)
         ids = ids.union(*(part.ids for part in earlier))
         if len(self._parts) == _MAX_PARTS:
@@ -395,9 +407,10 @@ class Training:
             replica.masters.copy_to_parameters()
             if not self.usage.step:
                 self._check_loads()
-        needs_equal_weights = any(self.collectives.gather("a new part", bool(ids & gathered)))
-        self._explain_method(needs_equal_weights)
-        circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._diverged)
+        own = next((str(model.features) for model in models.values() if model.features), "")
+        gather = max(self.collectives.gather("the first step of an optimizer", own))
+        self._explain_method(gather)
+        circumstances = Circumstances(step_s, bool(gather), optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
         for module, model in models.items():
@@ -408,15 +421,18 @@ class Training:
             p.numel() for part in self._parts for p in part.replica.parameters.values()
         )
 
-    def _explain_method(self, needs_equal_weights: bool) -> None:
-        """Raise ConfigError if the method does not suit the loss, or say how it treats weights."""
+    def _explain_method(self, gather: str) -> None:
+        """Raise ConfigError if the method does not suit the loss, or say how it treats weights.
+
+        `gather` describes the call that gathers features, if there is one.
+        """
         network = self.collectives.network
         method = method_flags(network.settings.method, network.settings.steps_per_epoch)
         cause = (
-            f"the loss seems to use features from other sites ({self._features or 'all_gather'}), "
+            f"the loss seems to use features from other sites ({gather}), "
             "so all sites need the same weights in each forward pass"
         )
-        if needs_equal_weights and MethodFlag.EQUAL_WEIGHTS not in method:
+        if gather and MethodFlag.EQUAL_WEIGHTS not in method:
             raise ConfigError(
                 f"{cause}. With this method, they differ, and the model would learn to recognize "
                 "the sites. Use --method auto or one that averages gradients, or gather only "
@@ -424,7 +440,7 @@ class Training:
             )
         if network.rank != 0:
             return
-        if needs_equal_weights and MethodFlag.LOOKAHEAD in method:
+        if gather and MethodFlag.LOOKAHEAD in method:
             inform(f"{cause}. Each step will wait for its round")
         if not (
             method & (MethodFlag.LOOKAHEAD | MethodFlag.EQUAL_WEIGHTS)

@@ -18,9 +18,8 @@ _BYTES_PER_PARAMETER = 0.001  # in each step, on average; a round has at least 0
 class Buffers:
     """Sends rank 0's buffers to the sites whose own differ. All methods are collective.
 
-    In training, they arrive with a delay, and on a small share of the link. Buffers that all sites
-    compute alike, such as a queue of gathered features, are never sent. An evaluation waits for
-    them, so that all ranks get the same result.
+    After the first step, they arrive with a delay, and on a small share of the link. Buffers that
+    all sites compute alike, such as a counter or a queue of gathered features, are never sent.
 
     Args:
         collectives: Those of the script.
@@ -35,8 +34,6 @@ class Buffers:
         self._allowance = _BYTES_PER_PARAMETER * sum(p.numel() for p in wrapper.parameters())
         self._credit = 0.0
         self._steps = 0
-        self._evaluated_step = -1
-        self._copied_step = -1
         self._posted: list[int] | None = None  # the checksums in the last report
         self._next = 0  # the index of the buffer whose turn it is
         is_leader = network.rank == network.sites[network.site][0]
@@ -62,13 +59,6 @@ class Buffers:
         self._posted = [checksum(one) % _MODULUS for one in tensors]
         sizes = [[index, tensors[index].nbytes] for index in sent]
         self._reports.post([self._posted, sizes], pack([tensors[index] for index in sent]))
-
-    def before_evaluation(self) -> None:
-        """Copy the buffers, unless the script evaluates in every step, as a part of training."""
-        if self._steps > self._evaluated_step + 1:
-            copy_weights(self._collectives, self._tensors())
-            self._copied_step = self._steps
-        self._evaluated_step = self._steps
 
     def close(self) -> None:
         """Any rank may call this alone."""
@@ -96,8 +86,6 @@ class Buffers:
     def _store(
         self, tensors: Sequence[torch.Tensor], sizes: list[list[int]], payload: bytearray
     ) -> None:
-        """Take rank 0's buffers, unless a copy has brought newer ones. DDP passes them on."""
-        if self._copied_step >= self._steps - INTERVAL:
-            return
+        """Take rank 0's buffers. DDP passes them on within the site."""
         if all(index < len(tensors) and tensors[index].nbytes == size for index, size in sizes):
             unpack(payload, [tensors[index] for index, _ in sizes])

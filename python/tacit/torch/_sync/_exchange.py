@@ -7,6 +7,7 @@ import torch
 from ..._errors import warn
 from .._job._collectives import Collectives
 from .._job._copies import copy_weights
+from .._replica import _shards
 from .._replica._replica import Replica
 from ._local import Holding
 from ._model import SiteModel
@@ -18,9 +19,8 @@ _DENSE = 1 / 8  # of the sampled weights
 class Exchange:
     """Follows the passes of a script. The constructor and `before_step` are collective.
 
-    An edit of the shared model is exact. One of the own weights, as after a skipped step, counts
-    as an update, unless it overwrites them. The sites then continue from rank 0's, and from then on
-    end each step with the shared model, whatever that costs.
+    The weights stay the site's own from the backward pass until the step, unless there is a sign
+    that the script may do something else first.
 
     Attributes:
         is_eager: Whether each step ends with the shared model.
@@ -35,35 +35,41 @@ class Exchange:
         self._model = model
         self._state = model.state
         self._collectives = collectives
-        self._sampler = sampler
         self._thread = threading.current_thread()
-        self._own = sampler.weights()  # as tacit or the optimizer has last left them
-        self._update = torch.zeros_like(self._own)  # of those, by the last step
-        self._passes = 1  # in training, since the last step
+        self._watch = _Watch(replica, sampler, warns=collectives.network.rank == 0)
+        self._is_in_step = True  # a forward pass in training has followed the last step
+        self._reductions = 0  # backward passes since then whose gradients the site has averaged
+        self._last_reductions = 0  # those of the previous step
         self._trains_in_eval_mode = not any(module.training for module in replica.module)
-        self._warns = collectives.network.rank == 0
 
     def before_forward(self, module: torch.nn.Module) -> None:
         is_training = module.training or self._trains_in_eval_mode
         parameters = self._replica.parameters.values()
         if is_training and torch.is_grad_enabled() and any(p.requires_grad for p in parameters):
-            self._passes += 1
+            self._is_in_step = True
+            if self.is_eager:
+                self._model.find_overwrites()
             self._show_own()
-        elif not (is_training and self._passes):  # otherwise it belongs to the step, as a target
+        elif not (is_training and self._is_in_step):  # otherwise it computes a target
             self.show_shared()
 
     def before_backward(self) -> None:
         """Return to the own weights if the script has saved since the forward pass."""
-        if self._passes:
+        if self._is_in_step:
             self._show_own()
 
-    def after_backward(self) -> None:
-        """Note a pass whose gradients the site has averaged."""
-        if not self._passes:
-            self._trains_in_eval_mode = True
+    def after_backward(self, is_reduced: bool) -> None:
+        """Note a pass that has computed gradients of the parameters."""
+        if is_reduced:
+            self._reductions += 1
+            self._trains_in_eval_mode |= not self._is_in_step
+        # All ranks know these signs. An edit may be a perturbation, which the script now undoes.
+        may_step = is_reduced and self._last_reductions < 2 and not self._state.local.edit_norm
+        if self.is_eager and not may_step:
+            self._model.show(Holding.SHARED)
 
     def before_step(self) -> None:
-        if (self._passes > 1 or not self.is_eager) and self._was_overwritten():
+        if self._was_overwritten():
             masters = self._replica.masters
             masters.follow_parameters()
             copy_weights(self._collectives, list(self._replica.weights().values()))
@@ -72,44 +78,70 @@ class Exchange:
             self.is_eager = True
         self._show_own()
 
-    def before_round(self) -> None:
-        self._update = self._sampler.weights() - self._own
-
     def after_step(self) -> None:
-        self._passes = 0
+        self._is_in_step = False
+        if self._reductions:
+            self._last_reductions = self._reductions
+        self._reductions = 0
         if self.is_eager:
             self._model.show(Holding.SHARED)
         else:
-            self._own = self._sampler.weights()
+            self._watch.reset()
 
     def show_shared(self) -> None:
         """Does nothing on another thread, which may be saving a copy while training continues."""
-        if threading.current_thread() is self._thread and not self._was_overwritten():
-            self._model.show(Holding.SHARED)
+        if threading.current_thread() is not self._thread or self._was_overwritten():
+            return
+        if self.is_eager:
+            self._model.find_overwrites()
+        self._model.show(Holding.SHARED)
 
     def _show_own(self) -> None:
         if self._state.local.holding != Holding.OWN:
             self._model.show(Holding.OWN)
-            self._own = self._sampler.weights()
+            if not self.is_eager:
+                self._watch.reset()
 
     def _was_overwritten(self) -> bool:
-        """Return whether the script has replaced the own weights, rather than adjusted them."""
-        if self._state.local.holding != Holding.OWN:
-            return False
+        is_watched = not self.is_eager and self._state.local.holding == Holding.OWN
+        return is_watched and self._watch.sees_overwrite()
+
+
+class _Watch:
+    """Notices edits of the own weights without the state, which is in host memory."""
+
+    def __init__(self, replica: Replica, sampler: Sampler, warns: bool) -> None:
+        self._parameters = list(replica.parameters.values())
+        self._sampler = sampler
+        self._warns = warns
+        self._samples: torch.Tensor | None = None
+        self._norms: list[float] = []
+
+    def reset(self) -> None:
+        self._samples = self._sampler.weights().cpu()
+        self._norms = self._measure()
+
+    def sees_overwrite(self) -> bool:
+        """Return whether most weights have changed. Warn if only some have."""
         now = self._sampler.weights()
-        if now.is_meta or (now.shape, now.dtype) != (self._own.shape, self._own.dtype):
+        before = self._samples
+        if before is None or now.is_meta or (now.shape, now.dtype) != (before.shape, before.dtype):
             return False
-        change = (now.to(self._own.device) - self._own).cpu().float()
-        if change.count_nonzero() > _DENSE * len(change):
-            # Within a step, the script may also apply a part of the update, such as weight decay.
-            return not self.is_eager or float(change.norm()) > 2 * float(
-                self._update.float().norm()
-            )
-        if self._warns and not self.is_eager and change.any():
+        if (now.cpu() != before).sum() > _DENSE * len(before):
+            return True
+        if self._measure() != self._norms:
             self._warns = False
+            self._norms = []
             warn(
                 "the script changes some weights between steps. With the state of `auto` in host "
                 "memory, that counts as an update, so a mask or a clamp holds only approximately. "
                 "For exact changes, call model.eval() first, or pass --state-location device"
             )
         return False
+
+    def _measure(self) -> list[float]:
+        if not self._warns:
+            return []
+        tensors = (_shards.local(one).detach() for one in self._parameters)
+        norms = [one.abs().sum(dtype=torch.float32) for one in tensors]
+        return list(torch.stack([one.to(norms[0].device) for one in norms]).tolist())

@@ -10,6 +10,8 @@ from .._device._kernels import TensorKernels
 from .._replica._checksums import add_model_checksum
 from .._replica._flat import FlatView, part, pieces
 
+_ROUNDING = 1e-2  # of the length of an edit that has been undone
+
 
 class Holding(enum.Enum):
     """What the script's tensors contain."""
@@ -40,6 +42,7 @@ class LocalState:
         drift: Those of the drift, in bfloat16.
         written: The view through which the own weights were written, which knows their precision.
         edit_norm: The length of the pending edits.
+        omits_offset: Whether they replace the model, so that the own weights are equal to them.
         max_edit_norm: The length beyond which an edit replaces the model, instead of adjusting it.
     """
 
@@ -47,6 +50,7 @@ class LocalState:
         self.holding = Holding.OWN
         self.written = model
         self.edit_norm = 0.0
+        self.omits_offset = False
         self.max_edit_norm = 0.0
         self._device = device
         self._kernels = kernels
@@ -81,7 +85,7 @@ class LocalState:
         self.holding = Holding.SHARED
 
     def show_own(self, model: FlatView) -> None:
-        """Write the site's own weights to the tensors, and apply any edits to them."""
+        """Write the site's own weights to the tensors, with any edits."""
         if self.holding == Holding.OWN:
             return
         with self.computing():
@@ -98,14 +102,35 @@ class LocalState:
         if self.holding != Holding.OWN:
             return
         with self.computing():
-            if self._progress is None:
-                self._progress = torch.empty_like(self.shared)
+            progress = torch.zeros_like(self.shared) if self._progress is None else self._progress
             for span in self._pieces:
-                start = self._part(self.drift, span).float().add_(self._edited(span))
-                self.written.local.round(span, start)
-                own = model.local.read(span).to(self._device)
-                torch.sub(own, start, out=self._part(self._progress, span))
+                actual, expected = self._compared_with_own(model.local, span)
+                self._part(progress, span).add_(expected.sub_(actual), alpha=-1)
+        self._progress = progress
         self.holding = Holding.NOTHING
+
+    def find_overwrites(self, model: FlatView) -> None:
+        """If the script has replaced or pruned the own weights, treat their new values as edits.
+
+        The optimizer must not have changed them. Any other change remains a part of the progress.
+        """
+        if self.holding != Holding.OWN or not self._pieces:
+            return
+
+        def measure(span: range) -> torch.Tensor:
+            actual, expected = self._compared_with_own(model.local, span)
+            is_zeroed = (actual == 0) & (expected != 0)
+            change = expected.sub_(actual)
+            return torch.stack([change.dot(change), is_zeroed.sum(dtype=change.dtype)])
+
+        with self.computing():
+            square, zeros = torch.stack(list(map(measure, self._pieces))).sum(0).tolist()
+            if not (zeros or square**0.5 > self.max_edit_norm > 0):
+                return
+            for span in self._pieces:
+                actual, expected = self._compared_with_own(model.local, span)
+                model.local.write(span, torch.where(actual != expected, actual, self._edited(span)))
+        self.holding = Holding.SHARED
 
     def clear_progress(self) -> None:
         """Note that a round has taken the progress, or that it must be dropped."""
@@ -120,15 +145,19 @@ class LocalState:
     def commit_edits(self) -> torch.Tensor | None:
         """Apply the pending edits. If they set elements to zero, return a mask of those."""
         zeroed = None
+        if self.omits_offset:
+            self.drift.zero_()
+            self._progress = None
         with self.computing():
             for span, values in self._edits.items():
-                shared = self._part(self.shared, span)
-                if (is_zeroed := (values == 0) & (shared != 0)).any():
+                if (is_zeroed := self._is_zeroed(span)).any():
                     zeroed = torch.zeros_like(self.drift) if zeroed is None else zeroed
                     self._part(zeroed, span).copy_(is_zeroed)
-                shared.copy_(values)
-        self._edits = {}
-        self.edit_norm = 0
+                    for vector in self.drift, self._progress:
+                        if vector is not None:
+                            self._part(vector, span).masked_fill_(is_zeroed, 0)
+                self._part(self.shared, span).copy_(values)
+        self._clear_edits()
         return zeroed
 
     def checksums(self) -> list[int]:
@@ -141,18 +170,30 @@ class LocalState:
 
     def _replace_shared(self, tensors: FlatView) -> None:
         """Find the edits in tensors that hold the shared model, and write the own weights."""
-        self._edits = {}
+        earlier_norm = self.edit_norm
+        self._clear_edits()
         squares = []
         pairs = (self._compared(tensors, span) for span in self._pieces)
         for span, is_equal in zip(self._pieces, self._kernels.are_equal(pairs)):
             if not is_equal:
                 squares.append(self._take_edit(tensors, span))
             self._write_own(tensors, span)
-        self.edit_norm = sum(torch.stack(squares).tolist()) ** 0.5 if squares else 0
-        if self.edit_norm > self.max_edit_norm:
-            self.clear_offset()
-            for span in self._pieces:
-                self._write_own(tensors, span)
+        if not squares:
+            return
+        self.edit_norm = sum(torch.stack(squares).tolist()) ** 0.5
+        if self.edit_norm < _ROUNDING * earlier_norm:  # the script has subtracted a perturbation
+            self._clear_edits()
+        elif self.edit_norm > self.max_edit_norm:
+            self.omits_offset = True
+        else:
+            return
+        for span in self._pieces:
+            self._write_own(tensors, span)
+
+    def _clear_edits(self) -> None:
+        self._edits = {}
+        self.edit_norm = 0
+        self.omits_offset = False
 
     def _compared(self, tensors: FlatView, span: range) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a piece of the tensors, and what it would be without edits."""
@@ -161,27 +202,39 @@ class LocalState:
             expected = tensors.round(span, expected.clone())
         return tensors.read(span).to(self._device), expected
 
+    def _compared_with_own(
+        self, tensors: FlatView, span: range
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return a piece of the tensors, and a new vector with what was written to it."""
+        written = self.written.local
+        expected = self._own(written, span, self.shared.new_empty(len(span)))
+        return tensors.read(span).to(self._device), written.round(span, expected)
+
     def _take_edit(self, tensors: FlatView, span: range) -> torch.Tensor:
-        """Note a piece's edit, and return its squared norm. Weights that it prunes stay zero."""
+        """Note a piece's edit, and return its squared norm."""
         actual, expected = self._compared(tensors, span)
-        is_edited = actual != expected
         shared = self._part(self.shared, span)
-        self._edits[span] = torch.where(is_edited, actual, shared)  # keeps the others' precision
-        is_zeroed = is_edited & (actual == 0)
-        for vector in self.drift, self._progress:
-            if vector is not None:
-                self._part(vector, span).masked_fill_(is_zeroed, 0)
+        self._edits[span] = torch.where(actual != expected, actual, shared)  # keeps the precision
         change = self._edits[span] - shared
         return change.dot(change)
+
+    def _is_zeroed(self, span: range) -> torch.Tensor:
+        return (self._edits[span] == 0) & (self._part(self.shared, span) != 0)
 
     def _write_own(self, tensors: FlatView, span: range) -> None:
         values = tensors.alias(span) if tensors.device == self._device else None
         if values is None:
             values = self.shared.new_empty(len(span))
-        values.copy_(self._part(self.drift, span)).add_(self._edited(span))
+        tensors.write(span, self._own(tensors, span, values))
+
+    def _own(self, tensors: FlatView, span: range, out: torch.Tensor) -> torch.Tensor:
+        """Compute a piece of the own weights. Those that an edit has pruned stay zero."""
+        if self.omits_offset:
+            return out.copy_(self._edited(span))
+        out.copy_(self._part(self.drift, span)).add_(self._edited(span))
         if self._progress is not None:
-            tensors.round(span, values).add_(self._part(self._progress, span))
-        tensors.write(span, values)
+            tensors.round(span, out).add_(self._part(self._progress, span))
+        return out.masked_fill_(self._is_zeroed(span), 0) if span in self._edits else out
 
     def _edited(self, span: range) -> torch.Tensor:
         return self._edits[span] if span in self._edits else self._part(self.shared, span)

@@ -117,30 +117,24 @@ class SiteModel:
                 "compute the same update, or each rank must be a site (--ranks-per-site 1)"
             )
 
-    def commit_edits(self) -> bool:
+    def commit_edits(self, is_load: bool) -> bool:
         """After a step, call `ShardedState.commit_edits`."""
-        return self.state is not None and self.state.commit_edits(self._current_weights())
+        return self.state is not None and self.state.commit_edits(self._current_weights(), is_load)
 
     def show(self, holding: Holding) -> None:
         """Write the shared model or the site's own to the weights. Any rank may call this alone."""
         if self.state is None or self.state.local.holding == holding:
             return
-        with deferring_signals():
-            if self._replica.is_sharded:
-                _shards.reshard(self._replica.module)
-            if self.state.local.holding == Holding.SHARED:
-                self._replica.masters.follow_parameters()
-            view = self._current_weights()
-            if view.span != self.state.local.written.span or view.device.type == "meta":
-                return  # the script has resized or freed them
-            show = (
-                self.state.local.show_own
-                if holding == Holding.OWN
-                else self.state.local.show_shared
-            )
-            show(view)
-            self._replica.masters.copy_to_parameters()
-            torch.clear_autocast_cache()
+        local = self.state.local
+        if local.holding == Holding.SHARED:
+            self._replica.masters.follow_parameters()
+        self._rewrite(local.show_own if holding == Holding.OWN else local.show_shared)
+
+    def find_overwrites(self) -> None:
+        """Call `LocalState.find_overwrites`. Any rank may call this alone."""
+        if self.state is not None and self.state.local.holding == Holding.OWN:
+            self._replica.masters.follow_parameters()
+            self._rewrite(self.state.local.find_overwrites)
 
     def checksums(self) -> dict[str, int]:
         """Return those of this rank's part of the shared model. Any rank may call this alone."""
@@ -223,6 +217,21 @@ class SiteModel:
             view = self._current_weights()
         self._views[role] = view
         return view
+
+    def _rewrite(self, function: Callable[[FlatView], None]) -> None:
+        """Let the local state change the weights, unless the script has resized or freed them."""
+        assert self.state is not None
+        view = self._current_weights()
+        if view.span != self.state.local.written.span or view.device.type == "meta":
+            return
+        before = self.state.local.holding
+        with deferring_signals():
+            function(view)
+            if self.state.local.holding != before:
+                self._replica.masters.copy_to_parameters()
+                torch.clear_autocast_cache()
+                if self._replica.is_sharded:
+                    _shards.reshard(self._replica.module)
 
     def _current_weights(self) -> FlatView:
         weights = self._replica.weights()

@@ -23,6 +23,7 @@ UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
     "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
 )
+_USUAL_LOAD_STEPS = 8  # a more frequent load is a part of the training rule
 _SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
 
 
@@ -77,6 +78,7 @@ class Part:
         self._collectives = collectives
         self._losses: list[torch.Tensor] = []
         self._load = _Load.NOTHING
+        self._loaded_step = -math.inf
         self._sampler = Sampler(list(replica.parameters.values()))
         self._initial = self._sampler.weights()
         self._trained = self._initial
@@ -110,10 +112,12 @@ class Part:
             self._exchange.show_shared()
 
     def before_load(self) -> None:
+        is_as_trained = self._is_as_trained()  # they may be the own weights, or the shared model
+        self.before_access()
         if self._load == _Load.NOTHING:
             self._replaced = self._sampler.weights()
-        self._load = _Load.TRAINED_WEIGHTS if self._is_as_trained() else _Load.OTHER_WEIGHTS
-        self.before_access()
+        is_as_trained = is_as_trained or self._is_as_trained()
+        self._load = _Load.TRAINED_WEIGHTS if is_as_trained else _Load.OTHER_WEIGHTS
 
     def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
         """Average the gradients if the site has just done so, and the method requires it."""
@@ -121,22 +125,10 @@ class Part:
             self._losses.append(loss)
         if self.stage == Stage.IDLE:
             self.stage = Stage.COMPUTED
-        if self._exchange and is_reduced:
-            self._exchange.after_backward()
-        if not (is_reduced and self._driver.precedes_optimizer) or self.stage == Stage.BEGUN:
-            return
-        self._collectives.clock += 1
-        if self.stage == Stage.AVERAGED:  # the script accumulates, or has skipped its step
-            self._driver.after_step()
-            self._collectives.clock += 1
-        flags = self._driver.before_step(self._take_loss())
-        if flags is None or StepFlag.GRADIENT_EXCLUDED in flags:
-            for gradient in self.replica.gradients().values():
-                gradient.fill_(math.nan)  # as with DDP, so that all sites skip the step
-        is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
-        self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
-        if self.stage == Stage.BEGUN:
-            self._begin_exchange()
+        if is_reduced and self._driver.precedes_optimizer and self.stage != Stage.BEGUN:
+            self._begin_step()
+        if self._exchange:
+            self._exchange.after_backward(is_reduced)
 
     def before_step(self) -> None:
         if self._exchange:
@@ -148,15 +140,18 @@ class Part:
         self.replica.follow(optimizer)
         if self.stage == Stage.COMPUTED:
             self._driver.before_step(self._take_loss())
+        model = self._driver.model
         if self._exchange is None:
             self._driver.after_step()
+            if model.state and model.state.has_committed:
+                self._begin_exchange()
         else:
-            self._exchange.before_round()
-            if self._driver.model.commit_edits() and self._comparison:
+            if model.commit_edits(self._take_load()) and self._comparison:
                 self._comparison.is_edited = True
             self._driver.after_step(shows_shared=self._exchange.is_eager)
-            self._exchange.after_step()
             self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
+        if self._exchange:
+            self._exchange.after_step()
         self.stage = Stage.IDLE
         self.steps += 1
         self._load = _Load.NOTHING
@@ -243,11 +238,33 @@ class Part:
         if self._comparison:
             self._comparison.close()
 
+    def _begin_step(self) -> None:
+        self._collectives.clock += 1
+        if self.stage == Stage.AVERAGED:  # the script accumulates, or has skipped its step
+            self._driver.after_step()
+            self._collectives.clock += 1
+        flags = self._driver.before_step(self._take_loss())
+        if flags is None or StepFlag.GRADIENT_EXCLUDED in flags:
+            for gradient in self.replica.gradients().values():
+                gradient.fill_(math.nan)  # as with DDP, so that all sites skip the step
+        is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
+        self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
+        if self.stage == Stage.BEGUN:
+            self._begin_exchange()
+
     def _begin_exchange(self) -> None:
         if MethodFlag.LOOKAHEAD in self.method and self._exchange is None:
             self._exchange = Exchange(
                 self.replica, self._driver.model, self._collectives, self._sampler
             )
+
+    def _take_load(self) -> bool:
+        """Return whether the script has returned to a checkpoint, unlike in most steps."""
+        if self._load != _Load.TRAINED_WEIGHTS:
+            return False
+        is_unusual = self.steps > self._loaded_step + _USUAL_LOAD_STEPS
+        self._loaded_step = self.steps
+        return is_unusual
 
     def _take_loss(self) -> float:
         """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""

@@ -6,6 +6,7 @@ import bisect
 import collections
 import contextlib
 import dataclasses
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,7 +26,9 @@ from .._replica._waves import Wave, plan_waves
 from ._local import Holding, LocalState
 from ._ownership import MAX_SHIFT, Ownership
 
-_EDIT_MEMORY = 0.95  # per round, so that an edit after every tenth is not unusual
+_RECENT_ROUNDS = 24
+_RECURRING = 3  # edits in those rounds
+_History = functools.partial(collections.deque[float], maxlen=_RECENT_ROUNDS)
 
 
 @dataclasses.dataclass
@@ -35,11 +38,19 @@ class _Edits:
     is_replaced: bool = False  # the mean in flight belongs to an earlier model
     zeroed: torch.Tensor | None = None  # nonzero for the local weights that must not receive it
     prunes_regularly: bool = False  # the previous round had such weights too
-    recent_norms: Sequence[float] = (0, 0)  # the two largest, in ascending order
+    norm: float = 0  # the largest since the last round
+    recent_norms: collections.deque[float] = dataclasses.field(default_factory=_History)
+    mean_norms: collections.deque[float] = dataclasses.field(default_factory=_History)
+
+    def max_norm(self) -> float:
+        """Return the length of the longest projection. A loss spike must not increase it."""
+        largest = sorted([*self.recent_norms, *_RECURRING * [0.0]])[-_RECURRING]
+        return max(min(self.mean_norms, default=0) / 2, 2 * largest)
 
     def after_round(self) -> None:
         self.prunes_regularly = self.zeroed is not None
-        self.recent_norms = [_EDIT_MEMORY * norm for norm in self.recent_norms]
+        self.recent_norms.append(self.norm)
+        self.norm = 0
         self.is_replaced = False
         self.zeroed = None
 
@@ -64,6 +75,7 @@ class ShardedState:
 
     Attributes:
         local: The rest of the state.
+        has_committed: Whether synchronous training has ended.
         shows_shared: Whether a round should leave the shared model in the tensors.
     """
 
@@ -93,8 +105,8 @@ class ShardedState:
         ]
         self._offsets = [0, *itertools.accumulate(map(len, self._held))]
         self.local = LocalState(model, self._device, self._kernels)
+        self.has_committed = False
         self.shows_shared = True
-        self._mean_norm = 0.0  # of the last round
         self._residual = self.local.shared.new_zeros(self._offsets[-1])
         self._edits = _Edits()
 
@@ -114,8 +126,7 @@ class ShardedState:
         if self._edits.is_replaced:
             update = dataclasses.replace(update, mean=[])
         if update.mean:
-            self._mean_norm = update.mean_norm
-            self._limit_edits()
+            self._edits.mean_norms.append(update.mean_norm)
         with self.local.computing():
             if kind == PassKind.MEASURE:
                 return self._ranks.sum(_to_host(self._squared_norm(model)))
@@ -123,40 +134,48 @@ class ShardedState:
                 with self._keeping_zeros():
                     sums = self._ranks.sum(self._take_update(model, update))
                 self._edits.after_round()
+                self.local.max_edit_norm = self._edits.max_norm()
                 return sums
             if kind == PassKind.APPLY:
                 with self._keeping_zeros():
                     self._apply(model, update)
                 return None
             if kind == PassKind.COMMIT:
+                self.has_committed = True
                 self._update_state(model, [], lambda piece: piece.shared.add_(piece.residual))
             self._residual.zero_()
             self.local.clear_offset()
             return None
 
-    def commit_edits(self, model: FlatView) -> bool:
+    def commit_edits(self, model: FlatView, is_load: bool) -> bool:
         """After a step, apply the edits that have preceded it, and return whether there are any.
 
         Pending updates must not undo an edit. After a projection, such as a clamp, which is small
         or recurs, only the weights that it has set to zero lose their updates. After any other
         edit, such as a rollback, all weights do.
+
+        A load may have restored the shared model itself, and then drops what this site has not
+        sent. Other sites need not know of that.
         """
         local = self.local
-        is_large = local.edit_norm > local.max_edit_norm  # the own weights then lack the offset
+        has_offset = not local.omits_offset
         square = local.edit_norm**2 / (1 if model.is_sharded else self._ranks.size)
         zeroed = local.commit_edits()
-        votes = torch.tensor([square, zeroed is not None], dtype=torch.float64, device="cpu")
-        total, prunes = self._ranks.sum(votes).tolist()
+        votes = [square, zeroed is not None, is_load]
+        total, prunes, loads = self._ranks.sum(
+            torch.tensor(votes, dtype=torch.float64, device="cpu")
+        ).tolist()
         norm = math.sqrt(total)
-        if norm > local.max_edit_norm:
-            self._edits.is_replaced = True
+        is_replaced = norm > (0 if loads else local.max_edit_norm)
+        self._edits.is_replaced |= is_replaced
+        if is_replaced or loads:
             self._residual.zero_()
-            if not is_large:
+            if has_offset:
                 local.clear_offset()
         elif prunes:
             self._prune(model, torch.zeros_like(local.drift) if zeroed is None else zeroed)
-        self._edits.recent_norms = sorted([*self._edits.recent_norms, norm])[1:]
-        self._limit_edits()
+        self._edits.norm = max(self._edits.norm, norm)
+        local.max_edit_norm = self._edits.max_norm()
         return norm != 0
 
     def take_as_shared(self) -> None:
@@ -170,9 +189,6 @@ class ShardedState:
         for piece, values in self._read_owned(model.over(self.local.shared), span):
             add_model_checksum(total, piece, values)
         return int(self._ranks.sum(_to_host(total)))
-
-    def _limit_edits(self) -> None:
-        self.local.max_edit_norm = max(self._mean_norm / 2, 2 * self._edits.recent_norms[0])
 
     def _prune(self, model: FlatView, zeroed: torch.Tensor) -> None:
         for span, mask in self._read_owned(model.over(zeroed), self._span):

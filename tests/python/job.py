@@ -6,6 +6,7 @@ environment, directory, stdout and stderr.
 """
 
 import atexit
+import faulthandler
 import fcntl
 import functools
 import gc
@@ -171,6 +172,7 @@ def run_worker(connection):
     # spins on.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     exit_with_peer(connection)
+    faulthandler.dump_traceback_later(TIMEOUT_S - 10)  # shows where a rank hangs
     try:
         files = pathlib.Path(os.environ["TACIT_TEST_FILES"])
         result = call(*json.loads((files / "call").read_text()))

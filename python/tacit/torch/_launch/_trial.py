@@ -27,6 +27,7 @@ _WINDOWS = 10  # the final loss is the mean over the last one
 _SHOWN_LINES = 30
 _EXIT_S = 60  # for a script to exit after its end
 _STOP_S = 10  # for a launcher to stop its ranks
+_PORTS = range(20_000, 29_000)  # below the ephemeral ones, and the defaults of launchers
 _VISIBLE_DEVICES = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}
 _RESUME_HINT = (
     "If a run has resumed from a checkpoint, remove that, and put {run} in the script's output path"
@@ -209,8 +210,7 @@ def _train(name: str, arguments: argparse.Namespace, limit_s: float = math.inf) 
 
 
 def _launcher(name: str, nnodes: int, arguments: argparse.Namespace) -> list[str]:
-    with socket.create_server((LOOPBACK, 0)) as probe:
-        options = {"master_addr": LOOPBACK, "master_port": probe.getsockname()[1]}
+    options = {"master_addr": LOOPBACK, "master_port": _free_port()}
     options |= {"nnodes": nnodes, "nproc_per_node": arguments.nproc_per_node}
     if name == "tacit":
         for key in ("mbit", "method", "steps", "steps_per_epoch"):
@@ -219,6 +219,14 @@ def _launcher(name: str, nnodes: int, arguments: argparse.Namespace) -> list[str
     if name == "tacit":
         return [os.environ["TACIT_PROGRAM"], "launch", *flags]
     return [sys.executable, "-m", f"{__package__}._torchrun", *flags]
+
+
+def _free_port() -> int:
+    """Return one that the kernel will not give to another socket while torchrun starts."""
+    while True:
+        port = secrets.choice(_PORTS)
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            return port
 
 
 def _environment(machine: int, arguments: argparse.Namespace) -> dict[str, str]:

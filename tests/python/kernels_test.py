@@ -292,8 +292,11 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
             weight_decays=decays,
             weight_decay_count=len(decays),
         )
+        with CountingDevice() as exchange:  # before the forward pass
+            model.state.local.show_own(model._weights)
         with CountingDevice() as device, mock.patch.object(_triton, "_launch") as launch:
             model.serve(functools.partial(_PassStorage(model).run_pass, ctypes.pointer(request)))
     assert size > 124e6 and launch.call_count > 0
     assert 0 < device.counts["launches"] <= 300 - launch.call_count
     assert device.counts["downloads"] == 1
+    assert 0 < exchange.counts["launches"] <= 300

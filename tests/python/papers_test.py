@@ -126,7 +126,7 @@ def relative_error(state, method, seed=0):
 
 def fit(module, steps, batch, lr):
     """Return the averaged model."""
-    model = DistributedDataParallel(module)
+    model = DistributedDataParallel(module, broadcast_buffers=False)
     optimizer = papers.sgd(model, lr=lr(0), **SGD)
     for step in range(steps):
         inputs, labels = batch(rank(), step)

@@ -592,6 +592,8 @@ def unusual_script(case):
     ],
 )
 def test_what_cannot_train_as_with_ddp_is_refused(case, message):
+    if case == "complex" and torch.__version__ < "2.13":
+        pytest.skip("this Gloo may reject complex tensors, also with plain DDP")
     for one in launch.attempt(unusual_script, flags=sparse(), case=case):
         assert message in one["error"]
 

@@ -83,7 +83,7 @@ class Model(nn.Module):
         return sum((one * torch.randn_like(one)).sum() for one in halves)
 
 
-def measure_decay(name, steps=200):
+def measure_decay(name):
     """Return the decay that the weights without gradients show, by tensor."""
     torch.manual_seed(dist.get_rank())
     module = Model()
@@ -92,42 +92,38 @@ def measure_decay(name, steps=200):
         {"params": module.get_submodule(key).parameters(), "weight_decay": decay}
         for key, decay in DECAYS.items()
     ]
-    optimizer = {"adamw": torch.optim.AdamW, "lion": Lion}[name](groups, lr=0.0015)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 10, eta_min=0.0005)
-    total_lr = 0
-    for step in range(2 * steps):
-        if step >= steps:  # let the rounds deliver what the residuals hold
-            for group in optimizer.param_groups:
-                group["lr"] = 0.0
-        optimizer.zero_grad()
-        model().backward()
-        optimizer.step()
-        total_lr += optimizer.param_groups[0]["lr"]
-        scheduler.step()
-    means = [module.get_submodule(key).weight[..., 32:].mean().item() for key in DECAYS]
-    return dict(zip(DECAYS, -np.log(means) / total_lr))
+    optimizer = {"adamw": torch.optim.AdamW, "lion": Lion}[name](groups, lr=0.006)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 10, eta_min=0.002)
+
+    def train(steps):
+        """Return the sum of the learning rates, and the logarithms of the mean weights."""
+        total_lr = 0
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model().backward()
+            optimizer.step()
+            total_lr += optimizer.param_groups[0]["lr"]
+            scheduler.step()
+        means = (module.get_submodule(key).weight[..., 32:].mean().item() for key in DECAYS)
+        return total_lr, np.log(list(means))
+
+    _, before = train(150)  # until the residuals have filled
+    total_lr, after = train(300)
+    return dict(zip(DECAYS, (before - after) / total_lr))
 
 
 @pytest.mark.parametrize(
     ("sites", "name", "plan"),
     [
         (2, "adamw", {"bits": 1, "to": 2}),
+        pytest.param(8, "adamw", None, marks=pytest.mark.full),
         (3, "lion", None),
     ],
-    ids=["two sites", "lion"],
+    ids=["auto", "eight sites", "lion"],
 )
 def test_the_effective_decay_is_that_of_the_script(sites, name, plan):
     flags = {"method": launch.planned(plan) if plan else FIXED_PLAN, "ranks_per_site": 1}
     first, *_ = launch.attempt(measure_decay, [sites], flags, name=name)
-    assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("sites", [2, 8])
-def test_the_effective_decay_of_the_default_method_is_that_of_the_script(sites):
-    """Its messages are sparser, so they take longer to empty the residuals."""
-    flags = {"mbit": 3, "ranks_per_site": 1}
-    first, *_ = launch.attempt(measure_decay, [sites], flags, name="adamw", steps=700)
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
 
 

@@ -11,32 +11,25 @@ import torch
 import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
-from ..._errors import ConfigError, inform, warn
-from ..._ffi._native import MethodFlag
-from ..._session import method_flags
+from ..._errors import ConfigError, warn
 from .._job._collectives import Collectives, Transfer, Usage
 from .._job._copies import copy_weights
 from .._replica import _shards
-from .._replica._checksums import checksum
 from .._replica._masters import optimized_parameters
 from .._replica._optimizers import find_weight_copy
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from .._sync._buffers import Buffers
-from .._sync._comparison import are_close, learning_rates
 from .._sync._driver import Circumstances
 from .._sync._part import UNSEEN_BACKWARD, Part, Stage
 from .._sync._statistics import averaged_statistics
+from ._checks import StartChecks
 from ._startup import sitecustomize as children
+from ._summary import Summary
+from ._wrapped import WrappedModel
 
 _MAX_PARTS = 16
-_MAX_PASSES_PER_STEP = 256
-_SHARE_HINT = (
-    "The machines share no files, so pass --share with the checkpoint's file or directory, which "
-    "copies it from the first machine"
-)
 _NOT_ATTACHED = (
     "no optimizer gets gradients through DistributedDataParallel or fully_shard across all ranks, "
     "so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate "
@@ -44,74 +37,12 @@ _NOT_ATTACHED = (
 )
 
 
-class _Model:
-    """The gradients that PyTorch would have averaged over all ranks for one module."""
-
-    def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
-        self._wrapper = None if wrapper is None else weakref.ref(wrapper)
-        self._versions: list[object] = []
-        self._is_in_pass = False  # a forward pass in training awaits its backward pass
-        self._earlier_features: Transfer | None = None  # from before that
-        self._is_armed = False  # DDP will average the next gradients
-        self.parameters = {id(p): p for p in parameters if p.requires_grad}
-        self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
-        self.passes = 0  # backward passes that have computed gradients
-        self.features: Transfer | None = None  # a gather between a forward and a backward pass
-        self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
-
-    @property
-    def wrapper(self) -> Any:
-        return self._wrapper and self._wrapper()
-
-    @property
-    def is_abandoned(self) -> bool:
-        return self._wrapper is not None and self._wrapper() is None
-
-    def arm(self, reducer: object) -> None:
-        if getattr(self.wrapper, "reducer", None) is reducer:
-            self._is_armed = True
-
-    def before_forward(self, usage: Usage, is_training: bool) -> None:
-        if not self._is_in_pass:
-            self._earlier_features = usage.features
-        self._is_in_pass = is_training
-
-    def before_backward(self, usage: Usage) -> None:
-        if self._is_in_pass and usage.features is not self._earlier_features:
-            self.features = usage.features
-        self._versions = self._gradient_versions()
-
-    def after_backward(self, module: Module) -> bool:
-        """Return whether the module has new gradients."""
-        if not self.parameters:  # FSDP replaces them until its first pass
-            _shards.reshard(module)
-            self.parameters = {id(p): p for p in module.parameters()}
-        if self.is_abandoned or self._gradient_versions() == self._versions:
-            return False
-        self.is_reduced = self._is_armed or self._wrapper is None
-        self._is_armed = False
-        self._is_in_pass = False
-        self.passes += 1
-        return True
-
-    def has_unseen_gradients(self, optimizer: Optimizer) -> bool:
-        """Return whether an optimizer has gradients, although no backward pass has been seen."""
-        if self.passes or self.is_abandoned or not self.parameters:
-            return False
-        gradients = (p.grad for p in optimized_parameters(optimizer) if id(p) in self.parameters)
-        return any(one.to_dense().any() for one in gradients if one is not None)
-
-    def _gradient_versions(self) -> list[object]:
-        gradients = (p.grad for p in self.parameters.values())
-        return [(id(one), _shards.local(one)._version) for one in gradients if one is not None]
-
-
 class Training:
     """Receives the script's events from `_patches`.
 
     Attributes:
         current: The instance that follows this process's script, if any.
-        argument_differences: By rank, a possible cause if it resumes differently than rank 0.
+        checks: Those before an optimizer's first update.
         group: The process group that the script has last passed to DDP, or None for the default.
         has_begun: Whether the script has called `init_process_group`.
     """
@@ -121,13 +52,12 @@ class Training:
     def __init__(self, collectives: Collectives) -> None:
         self.collectives = collectives
         self.usage = Usage(warns=collectives.network.rank == 0)
-        self.argument_differences: dict[int, str] = {}
+        self.checks = StartChecks(collectives)
         self.group: Any = None
         self.has_begun = False
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
-        self._models: weakref.WeakKeyDictionary[Module, _Model] = weakref.WeakKeyDictionary()
+        self._models: weakref.WeakKeyDictionary[Module, WrappedModel] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
-        self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._own_steps: weakref.WeakKeyDictionary[Optimizer, int] = (
             weakref.WeakKeyDictionary()  # with the site's own gradients
         )
@@ -136,11 +66,9 @@ class Training:
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
         self._unattached_steps = 0
         self._backward_passes = 0
-        self._loads = 0
         self._is_averaged = False
         self._step_begin_s = time.monotonic()
-        self._first_step = 0.0, 0.0  # the time and the waits, at its end
-        self._last_step = self._first_step
+        self._summary = Summary(collectives, self.usage)
 
     @property
     def ranks(self) -> Ranks:
@@ -168,18 +96,18 @@ class Training:
             self.collectives, parameters + (buffers if _syncs_buffers(wrapper) else [])
         )
         if differed and not self._parts:
-            self._check_loads()
-        self._add_model(module, _Model(wrapper, parameters))
+            self.checks.warn_of_loads()
+        self._add_model(module, WrappedModel(wrapper, parameters))
 
     def add_copy(self, wrapper: Any) -> None:
         """Add a copy of a wrapper. Any rank may call this alone, as for a moving average."""
-        self._add_model(wrapper.module, _Model(wrapper, wrapper.parameters()))
+        self._add_model(wrapper.module, WrappedModel(wrapper, wrapper.parameters()))
 
     def add_sharded(self, module: Module) -> None:
         """Add a module that is sharded within its site, in place of its submodules."""
         for child in module.modules():
             self._models.pop(child, None)
-        self._add_model(module, _Model())
+        self._add_model(module, WrappedModel())
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers = [one for one in self._optimizers if one() is not None]
@@ -244,7 +172,7 @@ class Training:
                 part.after_backward(loss, is_reduced=bool(part.ids & reduced))
         for model in models:
             if model.passes.bit_count() == 1:  # 1, 2, 4, ...
-                self._check_unattached(model)
+                model.check_unattached(self._parts)
         self._weights = self.usage.weights  # the pass may be the closure of a step
 
     def before_step(self, optimizer: Optimizer) -> None:
@@ -265,7 +193,7 @@ class Training:
             if part.stage == Stage.IDLE:
                 part.after_idle_step(is_wrapped=part in self._wrapped_parts())
                 continue
-            self._compare_options(optimizer)  # it may replace the part's first optimizer
+            self.checks.compare_options(optimizer)  # it may replace the part's first optimizer
             has_own_gradients = part.stage != Stage.AVERAGED
             if has_own_gradients:
                 self._check_division()
@@ -279,7 +207,7 @@ class Training:
                     buffers.after_step()
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
-                self._count_step()
+                self._summary.count_step()
 
     def synchronizes(self, optimizer: Optimizer) -> bool:
         return bool(self._parts_of(optimized_parameters(optimizer)))
@@ -290,7 +218,7 @@ class Training:
         return any(part.stage in (Stage.COMPUTED, Stage.BEGUN) for part in parts)
 
     def before_load(self, module: Module) -> None:
-        self._loads += 1
+        self.checks.has_loaded = True
         for model in self._models.values():
             model.unattached = {}
         for part in self._parts_of(module.parameters()):
@@ -343,14 +271,14 @@ class Training:
         distances = [part.finish() for part in self._parts]
         network = self.collectives.network
         if network.rank == network.sites[network.site][0]:
-            self._summarize(max(distances, default=0))
+            self._summary.report(self._parts, max(distances, default=0))
         self.close()
 
     def close(self) -> None:
         while self._parts:
             self._remove(self._parts[-1])
 
-    def _add_model(self, module: Module, model: _Model) -> None:
+    def _add_model(self, module: Module, model: WrappedModel) -> None:
         self._models[module] = model
         self._step_begin_s = time.monotonic()
         _shards.uncopied(module.register_state_dict_pre_hook(self._before_save))
@@ -401,15 +329,15 @@ class Training:
         ids &= {key for model in models.values() for key in model.parameters}
         replica = Replica(list(models), optimizer, ids)
         if not self.usage.step:
-            self._check_resumed_state(optimizer)
-        self._compare_options(optimizer)
+            self.checks.check_resumed_state(optimizer)
+        self.checks.compare_options(optimizer)
         if copy_weights(self.collectives, list(replica.weights().values())):
             replica.masters.copy_to_parameters()
             if not self.usage.step:
-                self._check_loads()
+                self.checks.warn_of_loads()
         own = next((str(model.features) for model in models.values() if model.features), "")
         gather = max(self.collectives.gather("the first step of an optimizer", own))
-        self._explain_method(gather)
+        self.checks.explain_method(gather, is_first=not (self._parts or self.usage.step))
         circumstances = Circumstances(step_s, bool(gather), optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
@@ -420,37 +348,6 @@ class Training:
         self.usage.parameters = sum(
             p.numel() for part in self._parts for p in part.replica.parameters.values()
         )
-
-    def _explain_method(self, gather: str) -> None:
-        """Raise ConfigError if the method does not suit the loss, or say how it treats weights.
-
-        `gather` describes the call that gathers features, if there is one.
-        """
-        network = self.collectives.network
-        method = method_flags(network.settings.method, network.settings.steps_per_epoch)
-        cause = (
-            f"the loss seems to use features from other sites ({gather}), "
-            "so all sites need the same weights in each forward pass"
-        )
-        if gather and MethodFlag.EQUAL_WEIGHTS not in method:
-            raise ConfigError(
-                f"{cause}. With this method, they differ, and the model would learn to recognize "
-                "the sites. Use --method auto or one that averages gradients, or gather only "
-                "within the site. If the gather is only for logging, move it behind backward()"
-            )
-        if network.rank != 0:
-            return
-        if gather and MethodFlag.LOOKAHEAD in method:
-            inform(f"{cause}. Each step will wait for its round")
-        if not (
-            method & (MethodFlag.LOOKAHEAD | MethodFlag.EQUAL_WEIGHTS)
-            or self._parts
-            or self.usage.step
-        ):
-            inform(
-                "with this method, each site evaluates and saves its own weights. For their "
-                "average, use tacit.torch.averaged_model()"
-            )
 
     def _check_division(self) -> None:
         """After a step with a site's own gradients, raise ConfigError if ranks have divided it."""
@@ -491,99 +388,6 @@ class Training:
             votes = self.collectives.gather("a new model", [one in used for one in self._parts])
             self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
 
-    def _check_resumed_state(self, optimizer: Optimizer) -> None:
-        states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
-        steps = max((int(state.get("step", 1)) for state in states), default=0)
-        lrs = learning_rates(optimizer)
-        network = self.collectives.network
-        reports = self.collectives.gather("the first step", [steps, lrs])
-        first_steps, first_lrs = reports[0]
-        for rank, (steps, lrs) in enumerate(reports):
-            difference = self.argument_differences.get(rank)
-            cause = f"{_SHARE_HINT}. Also, {difference}" if difference else _SHARE_HINT
-            if steps != first_steps:
-                raise ConfigError(
-                    f"{network.name(0)} and {network.name(rank)} resume from different states of "
-                    f"the optimizer. {cause}"
-                )
-            if not are_close(lrs, first_lrs):
-                raise ConfigError(
-                    f"{network.name(0)} starts with the learning rates {first_lrs}, but "
-                    f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
-                    f"resume from the same state{f'; {difference}' if difference else ''}. "
-                    f"If they resume: {_SHARE_HINT}"
-                )
-
-    def _compare_options(self, optimizer: Optimizer) -> None:
-        """Compare them only once, because a scheduler that changes them may lag on some sites."""
-        if optimizer in self._compared:
-            return
-        self._compared.add(optimizer)
-        network = self.collectives.network
-        reports = self.collectives.gather("an optimizer's first step", _options_of(optimizer))
-        for rank, options in enumerate(reports):
-            for key, first in reports[0].items():
-                if not are_close(options[key], first):
-                    raise ConfigError(
-                        f"the optimizer's {key} is {first} on {network.name(0)}, but "
-                        f"{options[key]} on {network.name(rank)}. They need the same arguments"
-                    )
-
-    def _check_loads(self) -> None:
-        """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
-        if self._loads and self.ranks.rank == 0:
-            warn(
-                "the weights that this site has loaded differ from another site's, so tacit has "
-                "copied rank 0's. That suits a new run, but not one that resumes. "
-                f"{_SHARE_HINT}"
-            )
-
-    def _check_unattached(self, model: _Model) -> None:
-        """Raise ConfigError if parameters change that no optimizer holds, or ever steps."""
-        is_early = model.passes < _MAX_PASSES_PER_STEP
-        attached = {key for part in self._parts if part.steps or is_early for key in part.ids}
-        before = model.unattached
-        model.unattached = {
-            key: checksum(_shards.local(p))
-            for key, p in model.parameters.items()
-            if model.is_reduced and p.grad is not None and key not in attached
-        }
-        if any(before.get(key, value) != value for key, value in model.unattached.items()):
-            raise ConfigError(
-                "the script changes parameters without passing them to a torch.optim.Optimizer "
-                "and calling its step(), so tacit cannot synchronize them. If the optimizer has "
-                "float32 copies of them, use autocast instead"
-            )
-
-    def _count_step(self) -> None:
-        self.usage.step += 1
-        self._last_step = time.monotonic(), self.collectives.waited_s
-        if self.usage.step == 1:
-            self._first_step = self._last_step
-
-    def _summarize(self, distance: float) -> None:
-        steps = self.usage.step - 1
-        if steps < 0:
-            report = warn if self._parts else inform
-            report("no optimizer has taken a step, so the sites have not been synchronized")
-        if steps <= 0:
-            return
-        elapsed_s, waited_s = (end - begin for begin, end in zip(self._first_step, self._last_step))
-        plans = "; ".join(filter(None, (part.describe_plan() for part in self._parts)))
-        difference = (
-            f". The sites' final weights differ by {distance:.1%} of the distance that training "
-            "has covered"
-            if distance
-            else ""
-        )
-        inform(
-            f"{self.usage.step:,} steps of {elapsed_s / steps:.3g} s, of which site "
-            f"{self.collectives.network.site} waited {waited_s / elapsed_s:.0%}. "
-            f"The script made {self.usage.calls / steps:.1f} "
-            f"collective calls per step{difference}"
-            + (f". The last plan: {plans}" if plans else "")
-        )
-
 
 def _syncs_buffers(wrapper: Any) -> bool:
     attributes = vars(wrapper)
@@ -592,15 +396,3 @@ def _syncs_buffers(wrapper: Any) -> bool:
 
 def _has_broadcast_buffers(wrapper: Any) -> bool:
     return wrapper is not None and _syncs_buffers(wrapper) and bool(wrapper.modules_buffers)
-
-
-def _options_of(optimizer: Optimizer) -> dict[str, list[float]]:
-    """Return all groups' values of the usual hyperparameters."""
-    return {
-        key: [
-            float(value)
-            for value in tree_leaves([group.get(key) for group in optimizer.param_groups])
-            if isinstance(value, int | float)
-        ]
-        for key in ("weight_decay", "momentum", "betas", "eps")
-    }

@@ -1,6 +1,5 @@
 """Copies weights and files from the first site to the others, unless they have them already."""
 
-import ctypes
 import functools
 import hashlib
 import itertools
@@ -15,10 +14,11 @@ import torch
 
 from ..._errors import ConfigError, PeerLostError, inform
 from ..._ffi._callbacks import WeightPiece, Weights, run_deferred_handlers
+from .._device._staging import host_bytes, host_memory
 from .._replica import _shards
 from .._replica._checksums import checksum
 from ._collectives import Collectives
-from ._payloads import pack, unpack
+from ._payloads import as_tensor, pack, unpack
 
 _PIECE_BYTES = 1 << 22
 _PROGRESS_S = 10
@@ -94,11 +94,11 @@ class _Pieces:
 
     def read(self, index: int, address: int) -> None:
         piece = self._pieces[index]
-        _memory_at(address, piece.nbytes)[:] = pack([piece])
+        host_bytes(address, piece.nbytes).copy_(as_tensor(pack([piece])))
 
     def write(self, index: int, address: int) -> None:
         piece = self._pieces[index]
-        unpack(bytearray(_memory_at(address, piece.nbytes)), [piece])
+        unpack(bytearray(host_memory(address, piece.nbytes)), [piece])
 
     def poll(self, done: int, total: int) -> None:
         run_deferred_handlers()
@@ -131,10 +131,6 @@ def copy_weights(collectives: Collectives, tensors: Sequence[torch.Tensor]) -> b
         own = pieces.copy(ranks)
         differed |= any(collectives.gather("the copy of the weights", own, timeout_s=math.inf))
     return differed
-
-
-def _memory_at(address: int, size: int) -> memoryview:
-    return memoryview((ctypes.c_char * size).from_address(address)).cast("B")
 
 
 def _different_models(

@@ -113,7 +113,7 @@ def _train(
     collectives: Collectives, script: Callable[[], object], differences: dict[int, str]
 ) -> None:
     training = Training(collectives)
-    training.argument_differences = differences
+    training.checks.argument_differences = differences
     install(training)
     with _refusing_nested_launchers(training):
         script()

@@ -16,6 +16,7 @@ from .._replica._replica import Replica
 from ._comparison import Comparison, compare_final_weights
 from ._driver import Circumstances, Driver
 from ._exchange import Exchange
+from ._loads import Loads
 from ._sampler import Sampler
 from ._snapshot import Snapshot
 
@@ -23,7 +24,6 @@ UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
     "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
 )
-_USUAL_LOAD_STEPS = 8  # a more frequent load is a part of the training rule
 _SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
 
 
@@ -34,14 +34,6 @@ class Stage(enum.Enum):
     COMPUTED = enum.auto()
     BEGUN = enum.auto()  # the session's step has begun, and has left the gradients alone
     AVERAGED = enum.auto()  # it has replaced them
-
-
-class _Load(enum.Enum):
-    """What `load_state_dict` has overwritten last, since the previous step."""
-
-    NOTHING = enum.auto()
-    TRAINED_WEIGHTS = enum.auto()
-    OTHER_WEIGHTS = enum.auto()  # such as a moving average that the script has evaluated
 
 
 class Part:
@@ -77,12 +69,8 @@ class Part:
         self._ranks = ranks
         self._collectives = collectives
         self._losses: list[torch.Tensor] = []
-        self._load = _Load.NOTHING
-        self._loaded_step = -math.inf
         self._sampler = Sampler(list(replica.parameters.values()))
-        self._initial = self._sampler.weights()
-        self._trained = self._initial
-        self._replaced = self._initial  # by the first load since the latest step
+        self._loads = Loads(self._sampler)
         self._gradients = self._sampler.gradients()  # of the latest step
         self._driver = Driver(replica, ranks, collectives, self.method, circumstances)
         self._exchange: Exchange | None = None  # not while `auto` averages gradients
@@ -112,12 +100,7 @@ class Part:
             self._exchange.show_shared()
 
     def before_load(self) -> None:
-        is_as_trained = self._is_as_trained()  # they may be the own weights, or the shared model
-        self.before_access()
-        if self._load == _Load.NOTHING:
-            self._replaced = self._sampler.weights()
-        is_as_trained = is_as_trained or self._is_as_trained()
-        self._load = _Load.TRAINED_WEIGHTS if is_as_trained else _Load.OTHER_WEIGHTS
+        self._loads.before_load(self.before_access)
 
     def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
         """Average the gradients if the site has just done so, and the method requires it."""
@@ -146,7 +129,7 @@ class Part:
             if model.state and model.state.has_committed:
                 self._begin_exchange()
         else:
-            if model.commit_edits(self._take_load()) and self._comparison:
+            if model.commit_edits(self._loads.take_rollback(self.steps)) and self._comparison:
                 self._comparison.is_edited = True
             self._driver.after_step(shows_shared=self._exchange.is_eager)
             self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
@@ -154,8 +137,7 @@ class Part:
             self._exchange.after_step()
         self.stage = Stage.IDLE
         self.steps += 1
-        self._load = _Load.NOTHING
-        self._trained = self._sampler.weights()
+        self._loads.after_step()
         if self._comparison:
             self._comparison.after_step(self.steps)
 
@@ -172,7 +154,7 @@ class Part:
         old = self._gradients.to(new)
         if is_wrapped and new @ old <= _SAME_DIRECTION * new.norm() * old.norm():
             raise ConfigError(UNSEEN_BACKWARD)
-        self._trained = self._sampler.weights()
+        self._loads.accept_as_trained()
 
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
@@ -182,36 +164,28 @@ class Part:
         elif self.stage == Stage.BEGUN:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")
         self.before_access()
-        load = self._load
         own = Snapshot(self.replica)
         try:
             if MethodFlag.LOOKAHEAD not in self.method:
                 self._driver.load_average()
-            yield
+            with self._loads.ignored():
+                yield
         finally:
             self.before_access()  # after a pass in the block
             own.restore()
-            self._load = load  # the end of the block has undone its loads
 
     def finish(self) -> float:
         """Return how far the sites' final weights are apart, as `compare_final_weights` does."""
         self.before_access()
-        final = self._sampler.weights() if self._load == _Load.NOTHING else self._replaced
-        if final.is_meta or final.shape != self._trained.shape:
-            final = self._trained  # the script has freed or resized them
-        samples = [self._initial, self._trained, final]
-        distance = compare_final_weights(self._collectives, samples)
+        distance = compare_final_weights(self._collectives, self._loads.final_samples())
         if self._comparison:
             self._comparison.finish(distance)
         return distance
 
     def was_replaced(self) -> bool:
         """Return whether a load has made the method's state obsolete. Does not communicate."""
-        if self._exchange:  # it is an edit
-            return False
-        if self._load == _Load.OTHER_WEIGHTS:
-            return not self._is_as_trained()
-        return self._load == _Load.TRAINED_WEIGHTS
+        is_edit = self._exchange is not None
+        return not is_edit and self._loads.have_replaced_weights()
 
     def before_save(self) -> None:
         """Show the shared model, or else warn if the weights are unlike the other sites'.
@@ -258,14 +232,6 @@ class Part:
                 self.replica, self._driver.model, self._collectives, self._sampler
             )
 
-    def _take_load(self) -> bool:
-        """Return whether the script has returned to a checkpoint, unlike in most steps."""
-        if self._load != _Load.TRAINED_WEIGHTS:
-            return False
-        is_unusual = self.steps > self._loaded_step + _USUAL_LOAD_STEPS
-        self._loaded_step = self.steps
-        return is_unusual
-
     def _take_loss(self) -> float:
         """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""
         if not self._losses:
@@ -274,6 +240,3 @@ class Part:
         self._losses = []
         loss = float(self._ranks.sum(own)) / self._ranks.size
         return loss if math.isfinite(loss) else math.inf
-
-    def _is_as_trained(self) -> bool:
-        return torch.equal(self._sampler.weights().to(self._trained), self._trained)

@@ -1,0 +1,120 @@
+"""Checks that the sites begin to train from the same state, with a method that suits the script."""
+
+import weakref
+
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
+
+from ..._errors import ConfigError, inform, warn
+from ..._ffi._native import MethodFlag
+from ..._session import method_flags
+from .._job._collectives import Collectives
+from .._sync._comparison import are_close, learning_rates
+
+_SHARE_HINT = (
+    "The machines share no files, so pass --share with the checkpoint's file or directory, which "
+    "copies it from the first machine"
+)
+
+
+class StartChecks:
+    """Raises ConfigError before an optimizer's first update.
+
+    Attributes:
+        argument_differences: By rank, a possible cause if it resumes differently than rank 0.
+        has_loaded: Whether the script has called a model's `load_state_dict`.
+    """
+
+    def __init__(self, collectives: Collectives) -> None:
+        self.argument_differences: dict[int, str] = {}
+        self.has_loaded = False
+        self._collectives = collectives
+        self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+
+    def check_resumed_state(self, optimizer: Optimizer) -> None:
+        """Compare the optimizer's step count and learning rates. Collective."""
+        states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
+        steps = max((int(state.get("step", 1)) for state in states), default=0)
+        lrs = learning_rates(optimizer)
+        network = self._collectives.network
+        reports = self._collectives.gather("the first step", [steps, lrs])
+        first_steps, first_lrs = reports[0]
+        for rank, (steps, lrs) in enumerate(reports):
+            difference = self.argument_differences.get(rank)
+            cause = f"{_SHARE_HINT}. Also, {difference}" if difference else _SHARE_HINT
+            if steps != first_steps:
+                raise ConfigError(
+                    f"{network.name(0)} and {network.name(rank)} resume from different states of "
+                    f"the optimizer. {cause}"
+                )
+            if not are_close(lrs, first_lrs):
+                raise ConfigError(
+                    f"{network.name(0)} starts with the learning rates {first_lrs}, but "
+                    f"{network.name(rank)} with {lrs}. They need the same arguments, and must "
+                    f"resume from the same state{f'; {difference}' if difference else ''}. "
+                    f"If they resume: {_SHARE_HINT}"
+                )
+
+    def compare_options(self, optimizer: Optimizer) -> None:
+        """Compare them only once, because a scheduler may lag on some sites. Collective."""
+        if optimizer in self._compared:
+            return
+        self._compared.add(optimizer)
+        network = self._collectives.network
+        reports = self._collectives.gather("an optimizer's first step", _options_of(optimizer))
+        for rank, options in enumerate(reports):
+            for key, first in reports[0].items():
+                if not are_close(options[key], first):
+                    raise ConfigError(
+                        f"the optimizer's {key} is {first} on {network.name(0)}, but "
+                        f"{options[key]} on {network.name(rank)}. They need the same arguments"
+                    )
+
+    def warn_of_loads(self) -> None:
+        """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
+        network = self._collectives.network
+        if self.has_loaded and network.rank == network.sites[network.site][0]:
+            warn(
+                "the weights that this site has loaded differ from another site's, so tacit has "
+                "copied rank 0's. That suits a new run, but not one that resumes. "
+                f"{_SHARE_HINT}"
+            )
+
+    def explain_method(self, gather: str, is_first: bool) -> None:
+        """Raise ConfigError if the method does not suit the loss, or say how it treats weights.
+
+        `gather` describes the call that gathers features, if there is one.
+        """
+        network = self._collectives.network
+        method = method_flags(network.settings.method, network.settings.steps_per_epoch)
+        cause = (
+            f"the loss seems to use features from other sites ({gather}), "
+            "so all sites need the same weights in each forward pass"
+        )
+        if gather and MethodFlag.EQUAL_WEIGHTS not in method:
+            raise ConfigError(
+                f"{cause}. With this method, they differ, and the model would learn to recognize "
+                "the sites. Use --method auto or one that averages gradients, or gather only "
+                "within the site. If the gather is only for logging, move it behind backward()"
+            )
+        if network.rank != 0:
+            return
+        if gather and MethodFlag.LOOKAHEAD in method:
+            inform(f"{cause}. Each step will wait for its round")
+        if is_first and not method & (MethodFlag.LOOKAHEAD | MethodFlag.EQUAL_WEIGHTS):
+            inform(
+                "with this method, each site evaluates and saves its own weights. For their "
+                "average, use tacit.torch.averaged_model()"
+            )
+
+
+def _options_of(optimizer: Optimizer) -> dict[str, list[float]]:
+    """Return all groups' values of the usual hyperparameters."""
+    return {
+        key: [
+            float(value)
+            for value in tree_leaves([group.get(key) for group in optimizer.param_groups])
+            if isinstance(value, int | float)
+        ]
+        for key in ("weight_decay", "momentum", "betas", "eps")
+    }

@@ -196,8 +196,11 @@ def test_ranks_on_a_device_have_equal_weights(device, is_sharded, state_location
 
 
 @pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.fsdp)])
-def test_with_parallel_random_scripts_match_ddp(is_sharded):
-    options = {"seeds": [0, 1, 4, 5, 8, 9], "is_sharded": is_sharded}
+@pytest.mark.parametrize(
+    "seeds", [[4], pytest.param([0, 1, 5, 8, 9], marks=pytest.mark.full)], ids=str
+)
+def test_with_parallel_random_scripts_match_ddp(is_sharded, seeds):
+    options = {"seeds": seeds, "is_sharded": is_sharded}
     expected, *_ = launch.run_with_gloo(random_scripts, 4, **options)
     actual, *_ = launch.run(random_scripts, (2, 2), {"method": "parallel"}, **options)
     for (_, own), (_, reference) in zip(actual, expected):

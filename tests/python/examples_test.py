@@ -4,6 +4,7 @@ import itertools
 import math
 import pathlib
 import re
+import runpy
 import sys
 
 import pytest
@@ -58,6 +59,9 @@ def save_language_model(directory):
         n_head=2,
         bos_token_id=1,
         eos_token_id=1,
+        attn_pdrop=0,
+        embd_pdrop=0,
+        resid_pdrop=0,
     )
     GPT2LMHeadModel(config).save_pretrained(directory)
     ByT5Tokenizer().save_pretrained(directory)
@@ -75,6 +79,19 @@ def test_a_checkpoint_of_torchrun_resumes_on_two_sites(tmp_path):
     assert after[2] < after[1] < before[0]
 
 
+def next_loss(directory, checkpoint):
+    """Return the loss of a checkpoint of finetune.py on the next batch of the first of two ranks."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    example = runpy.run_path(EXAMPLES / "finetune.py")
+    model = AutoModelForCausalLM.from_pretrained(directory)
+    done = example["load_checkpoint"](checkpoint, model, torch.optim.AdamW(model.parameters()))
+    dataset = example["read_sequences"](TEXT, AutoTokenizer.from_pretrained(directory))
+    batches = example["batches_of"](torch.utils.data.DistributedSampler(dataset, 2, 0), 4)
+    batch = dataset[next(itertools.islice(batches, done, None))]
+    return model(input_ids=batch, labels=batch).loss.item()
+
+
 @pytest.mark.full
 def test_finetune_resumes_from_the_first_machine(tmp_path):
     from transformers import AutoTokenizer
@@ -82,13 +99,14 @@ def test_finetune_resumes_from_the_first_machine(tmp_path):
     model = save_language_model(tmp_path / "small")
     flags = "--mbit=2", "--share=finetuned/checkpoint.pt"
     script = EXAMPLES / "finetune.py", TEXT, TEXT, "--model", model, "--lr=0.01", "--save-every=20"
-    outputs = [launch_machines(tmp_path, flags, *script, f"--steps={n}") for n in (25, 60)]
+    outputs = [launch_machines(tmp_path, flags, *script, "--steps=25")]
+    expected = next_loss(model, tmp_path / "a/finetuned/checkpoint.pt")
+    outputs.append(launch_machines(tmp_path, flags, *script, "--steps=60"))
     first, second = (float(re.search(r"validation loss (\S+)", one)[1]) for one in outputs)
     assert second < first < 4
-    before, resumed = (losses(r"step (\d+): loss ([\d.]+)", output) for output in outputs)
+    resumed = losses(r"step (\d+): loss ([\d.]+)", outputs[1])
     assert list(resumed) == list(range(21, 61))
-    # The checkpoint lacks the round that was in flight, and dropout differs.
-    assert resumed[21] == pytest.approx(before[21], abs=0.15)
+    assert resumed[21] == pytest.approx(expected, abs=1e-3)
     AutoTokenizer.from_pretrained(tmp_path / "a/finetuned/model")
 
 

@@ -60,7 +60,7 @@ def cached(cache, name, measure, **config):
 
 def rounds(cache):
     rows = []
-    for sites, bits in ((4, 0.1), (4, 0.5), (2, 0.1), (2, 1.2), (2, 4.5)):
+    for sites, bits in ((4, 0.1), (4, 0.5), (2, 0.1), (2, 0.5)):
         runs, source = cached(cache, "round_cost", measure_round, sites=sites, bits=bits)
         copies = (run["round_s"] / run["copy_s"] for run in runs)
         rows.append([sites, bits, median_and_range(copies, ".1f"), source])
@@ -71,7 +71,7 @@ def memory(cache):
     keys = ("training", "saving", "messages", "host", "collectives")
     rows = []
     for ranks, name in ((1, "DDP"), (2, "DDP"), (2, "FSDP2")):
-        config = {"ranks": ranks, "parallel": name.lower().rstrip("2"), "bits": 1.2}
+        config = {"ranks": ranks, "parallel": name.lower().rstrip("2"), "bits": 0.5}
         runs, source = cached(cache, "memory", measure_memory, **config)
         sizes = (f"{runs[-1][key] / 1e6:,.0f}" for key in keys)
         rows.append([f"{ranks}, {name}", *sizes, source])

@@ -32,7 +32,7 @@ typedef struct tacit_range {
 /* `weight` times consecutive blocks of the `sparse` codec; see docs/reference/wire-format.md. */
 typedef struct tacit_sparse_term {
   size_t first, size; /* the elements of the model */
-  size_t group_size, levels;
+  size_t group_size;
   float weight;
   void* data; /* in host memory */
 } tacit_sparse_term;
@@ -54,23 +54,23 @@ typedef struct tacit_rows {
   float* own;          /* receives this rank's moments */
 } tacit_rows;
 
-/* The fraction of the elements from `first` on that the optimizer's weight decay has removed since the last
- * pass. It applies up to the `first` of the next entry, or else to the end of the model. */
+/* The weight decay of the elements from `first` up to that of the next entry, or to the end of the model. */
 typedef struct tacit_weight_decay {
   size_t first;
-  float fraction;
+  float fraction; /* that this rank's optimizer has removed since the last TACIT_PASS_SEND */
+  float factor;   /* on the shared model, which is equal on all ranks */
 } tacit_weight_decay;
 
-/* The operations of tacit_storage.run_pass. Each first adds the terms of `mean` to the shared model, in order
- * and without fused multiply-add. The model is the sum of the shared model, the `drift` that the last pass
- * has set, and the `change` that training has made since. */
+/* The operations of tacit_storage.run_pass. Each multiplies the shared model by the factors of weight decay,
+ * and then adds the terms of `mean`, in order and without fused multiply-add. The model is the sum of the
+ * shared model, the `drift` that the last pass has set, and the `change` that training has made since. */
 typedef enum tacit_pass_kind {
-  /* decayed = weight decay's fraction * (shared + drift)
-   * change = change + decayed
+  /* start = the previous shared model + drift
+   * change = change + weight decay's fraction * start
    * update = factor * row weights * change
-   * residual = decay * residual + update - decayed
+   * residual = decay * residual + update
    * encode residual + lead * update into `own`, and subtract the decoded message from the residual
-   * drift = keep * (drift + update - decayed - mean) + own + share * residual
+   * drift = keep * (start + update - shared) + own + share * residual
    * change = 0 */
   TACIT_PASS_SEND = 0,
   /* residual = residual + own

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 15
+#define TACIT_ABI 16
 
 typedef struct tacit_session tacit_session;
 
@@ -240,9 +240,10 @@ int tacit_set_timeout(tacit_session* session, double seconds);
 int tacit_set_lr(tacit_session* session, double lr);
 
 /* Declares the optimizer's decoupled weight decay, as in AdamW: each update from the next tacit_end_step on
- * multiplies parameter tensor k by 1 - lr * decays[k]. `auto` then scales only the rest of the update. Leave
- * out an L2 penalty that is added to the gradient. `count` is the number of parameter tensors. Call it after
- * tacit_start, and again if the values change. Optional. Returns a tacit_status. */
+ * multiplies parameter tensor k by 1 - lr * decays[k]. With the setting `adaptive_optimizer`, `auto` then
+ * scales and compresses only the rest of the update. Leave out an L2 penalty that is added to the gradient.
+ * `count` is the number of parameter tensors. Call it after tacit_start, and again if the values change.
+ * Optional. Returns a tacit_status. */
 int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count);
 
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */

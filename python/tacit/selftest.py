@@ -53,14 +53,13 @@ def sparse(codec: str, rescale: str = "none") -> str:
 
 FORMATS = {
     "sparse, 1% density": Format(100),
-    "sparse, 2 bits": Format(1),
-    "sparse, 4 bits": Format(1, 7),
+    "sparse, 10% density": Format(10),
 }
 # Each has a method, and whether only `averaged_model` gives its mean.
 AVERAGES = {
     "gradient average": ("parallel", False),
     "model average": ('schedule = "every(1)"\n', False),
-    "sparse average": (sparse("sparse(density=1, bits=4)"), True),
+    "sparse average": (sparse("sparse(density=1)"), True),
 }
 TRAININGS = {"auto": False, "auto with FSDP2": True}
 PLANNED_COPIES = 4.0  # what `tacit plan` charges for a round with 1% density
@@ -106,7 +105,7 @@ def report(name: str, is_ok: bool, problem: str) -> bool:
 
 def averages_correctly(needs_block: bool, device: torch.device) -> bool:
     """Return whether the job's method gives the known mean of the ranks' first steps."""
-    pattern = torch.arange(100_003, device=device) % 7 + 1  # the levels of the codec
+    pattern = torch.arange(100_003, device=device) % 2 * 2 - 1  # the codec keeps signs
     model = DistributedDataParallel(Linear(pattern.shape, device))
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
     for factor in (2 * dist.get_rank() + 1, 0):  # the second step completes a delayed round

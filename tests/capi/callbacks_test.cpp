@@ -83,7 +83,7 @@ void on_three_ranks(MessageQueues& queues, const char* method, const Body& body)
 
 TEST(NetworkCallbacks, TrainOneModelTowardTheMeanOfTheTargets) {
   const char* lookahead =
-      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1, bits=4)'\ndelay = 1\n"
+      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1)'\ndelay = 1\n"
       "delay_correction = 'lookahead'";
   for (const char* method :
        {"gossip-pga", "local", "adpsgd", "bf16", "int8", "sgp-push", lookahead, "auto"}) {
@@ -101,7 +101,7 @@ TEST(NetworkCallbacks, TrainOneModelTowardTheMeanOfTheTargets) {
 
 TEST(NetworkCallbacks, DeclaredWeightDecayIsNotScaled) {
   const char* method =
-      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1, bits=4)'\ndelay = 1\n"
+      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1)'\ndelay = 1\n"
       "delay_correction = 'lookahead'\nrescale = 'adaptive'";
   constexpr int steps = 100;
   constexpr double lr = 0.1, decay = 0.1;

@@ -15,16 +15,16 @@ namespace {
 using test::layout_of;
 using Floats = std::vector<float>;
 
-std::string spec(double density, int bits = 2) {
-  return fmt::format("sparse(density={}, bits={})", density, bits);
+std::string spec(double density) {
+  return fmt::format("sparse(density={})", density);
 }
 
 test::Encoded encoded(const std::string& codec, const Floats& v) {
   return test::encode_once(codec, layout_of(v.size()), v);
 }
 
-std::size_t message_bytes(double density, int bits, std::size_t size) {
-  return codecs().make(spec(density, bits))->message_bytes(layout_of(size));
+std::size_t message_bytes(double density, std::size_t size) {
+  return codecs().make(spec(density))->message_bytes(layout_of(size));
 }
 
 double squared_norm(const Floats& v) {
@@ -40,7 +40,7 @@ TEST(Sparse, MatchesReferenceImplementation) {
     Floats v = test::normals(item["size"]);
     std::fill_n(v.begin(), item["zeros"].get<std::size_t>(), 0.0f);
     std::uint32_t hash = 0;
-    for (const std::byte byte : encoded(spec(item["density"], item["bits"]), v).message) {
+    for (const std::byte byte : encoded(spec(item["density"]), v).message) {
       hash = hash * 31 + std::to_integer<std::uint32_t>(byte);
     }
     EXPECT_EQ(hash, item["hash"].get<std::uint32_t>()) << item;
@@ -91,7 +91,7 @@ TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
     for (const auto& edge_case : test::edge_case_vectors(size)) {
       const Floats& v = edge_case.v;
       if (!is_finite(v)) continue;
-      for (const auto& codec : {spec(0.001), spec(0.03), spec(0.3), spec(1), spec(1, 3), spec(1, 4)}) {
+      for (const auto& codec : {spec(0.001), spec(0.03), spec(0.3), spec(1)}) {
         SCOPED_TRACE(codec + ", " + edge_case.name);
         const test::Encoded result = encoded(codec, v);
         EXPECT_LE(squared_norm(result.residual), squared_norm(v));
@@ -109,16 +109,15 @@ TEST(Sparse, ZerosDoNotDiluteTheMagnitude) {
   Floats v(140'000);
   v[3] = v[70'000] = 21;
   v[5] = v.back() = -21;
-  for (const auto& codec : {spec(0.01), spec(1), spec(1, 3), spec(1, 4)})
-    EXPECT_EQ(encoded(codec, v).decoded, v);
-  EXPECT_EQ(encoded("sparse", {}).message.size(), 3U);
+  for (const auto& codec : {spec(0.01), spec(1)}) EXPECT_EQ(encoded(codec, v).decoded, v);
+  EXPECT_EQ(encoded("sparse", {}).message.size(), 2U);
 }
 
 TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   const Floats v = test::normals(70'001);
   const auto compressor = codecs().make("sparse")->make_compressor(layout_of(v.size()));
   double previous_error = squared_norm(v);
-  for (const double budget : {0.02, 0.07, 0.1, 0.3, 0.5, 1.0, 1.2, 1.7, 2.5, 3.5, 4.4}) {
+  for (const double budget : {0.02, 0.07, 0.1, 0.3, 0.5, 1.0, 1.2, 1.7, 2.5}) {
     Bytes message(codec::sparse::bytes_within(v.size(), budget));
     Floats input = v;
     codec::sparse::MessageWriter(codec::sparse::format_within(v.size(), budget), {0, v.size()}, message)
@@ -131,12 +130,11 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   }
 }
 
-TEST(Sparse, OnlyTheLargestAndSmallestFormatsExceedTheBudget) {
+TEST(Sparse, OnlyTheSmallestFormatExceedsTheBudget) {
   using codec::sparse::bytes_within;
   for (const std::size_t size : {0, 1, 7, 100, 5000, 1'000'003}) {
     const std::size_t smallest = bytes_within(size, 1e-9);
-    EXPECT_LE(smallest, message_bytes(0.001, 2, size));
-    EXPECT_EQ(bytes_within(size, codec::sparse::max_bits), message_bytes(1, 4, size));
+    EXPECT_LE(smallest, message_bytes(0.001, size));
     for (const double budget : {0.003, 0.4, 1.0, 1.1, 1.7, 2.25, 3.0, 3.5, 4.2}) {
       EXPECT_LE(bytes_within(size, budget), std::max(smallest, std::size_t(budget * double(size) / 8)));
     }
@@ -146,7 +144,7 @@ TEST(Sparse, OnlyTheLargestAndSmallestFormatsExceedTheBudget) {
 TEST(Sparse, NonFiniteInputIsRejectedByTheDecoder) {
   for (const auto& edge_case : test::edge_case_vectors(3001)) {
     if (is_finite(edge_case.v)) continue;
-    for (const auto& codec : {spec(0.01), spec(1), spec(1, 4)}) {
+    for (const auto& codec : {spec(0.01), spec(1)}) {
       EXPECT_THROW(encoded(codec, edge_case.v), Error) << codec << ", " << edge_case.name;
     }
   }
@@ -159,15 +157,12 @@ TEST(Sparse, RejectsMalformedMessages) {
     compressor->decode(std::as_bytes(std::span(message)), 1, sum);
   };
   // Two groups of four elements, and so four bit planes.
-  EXPECT_THROW(decode({0, 0, 1, 0x80, 0x3f, 2, 3, 0, 0}), Error) << "empty groups";
-  EXPECT_THROW(decode({4, 0, 3, 0x80, 0x3f, 2, 3, 0, 0, 0}), Error) << "levels in groups";
-  EXPECT_THROW(decode({4, 0, 1, 0x80, 0xbf, 2, 3, 0, 0}), Error) << "negative scale";
-  EXPECT_THROW(decode({4, 0, 1, 0x80, 0x7f, 2, 3, 0, 0}), Error) << "infinite scale";
-  EXPECT_THROW(decode({1, 0, 7, 0x7f, 0x7f, 0, 1, 1, 1}), Error) << "infinite multiple";
-  decode({4, 0, 1, 0x80, 0x3f, 2, 3, 0, 0});
-  decode({4, 0, 1, 0x80, 0x3f, 0, 0xfd, 0, 3});  // rows and groups beyond the end
+  EXPECT_THROW(decode({0, 0, 0x80, 0x3f, 2, 3, 0, 0}), Error) << "empty groups";
+  EXPECT_THROW(decode({4, 0, 0x80, 0xbf, 2, 3, 0, 0}), Error) << "negative scale";
+  EXPECT_THROW(decode({4, 0, 0x80, 0x7f, 2, 3, 0, 0}), Error) << "infinite scale";
+  decode({4, 0, 0x80, 0x3f, 2, 3, 0, 0});
+  decode({4, 0, 0x80, 0x3f, 0, 0xfd, 0, 3});  // rows and groups beyond the end
   EXPECT_EQ(sum, (Floats{1, -1, 0, 0, 0, 0, 0}));
-  EXPECT_THROW(std::ignore = codecs().make("sparse(bits=3)"), Error);
 }
 
 }  // namespace

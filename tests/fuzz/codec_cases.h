@@ -15,11 +15,10 @@ inline constexpr const char* very_sparse = "sparse(density=0.001)";
 inline std::vector<std::string> codec_cases() {
   std::vector<std::string> all;
   for (const auto& item : codecs().items()) all.emplace_back(item.name);
-  for (const char* spec :
-       {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
-        "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
-        "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
-        "sparse(density=0.2)", "sparse(density=1)", "sparse(density=1, bits=3)", very_sparse}) {
+  for (const char* spec : {"topk(density=0.2)", "topk(density=0.01, warmup=1)", "gaussiank(density=0.2)",
+                           "randk(density=0.2, unbiased=true)", "qsgd(bits=3, bucket=7)", "int8(bucket=9)",
+                           "two_means(empty=exclude, scope=tensor)", "powersgd(rank=1, min_compression=1)",
+                           "sparse(density=0.2)", "sparse(density=1)", very_sparse}) {
     all.emplace_back(spec);
   }
   return all;

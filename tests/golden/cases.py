@@ -623,7 +623,7 @@ def lookahead_cases():
     )
     yield Case(
         "lookahead with momentum, ending mid-period",
-        lambda: recipe(3, Sparse(1, 3), Sgd(0.05, 0.5)),
+        lambda: recipe(3, Sparse(1), Sgd(0.05, 0.5)),
         steps=32,
     )
     yield Case(

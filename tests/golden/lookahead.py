@@ -31,15 +31,12 @@ class Float32AdamW(AdamW):
 class Sparse(Codec):
     """The `sparse` codec."""
 
-    def __init__(self, density, bits=2):
-        self.density, self.bits, self.spec = (
-            density,
-            bits,
-            f"sparse(density={density}, bits={bits})",
-        )
+    def __init__(self, density):
+        self.density = density
+        self.spec = f"sparse(density={density})"
 
     def roundtrip(self, v, keys):
-        messages, decoded = zip(*(sparse_message(row, self.density, self.bits) for row in v))
+        messages, decoded = zip(*(sparse_message(row, self.density) for row in v))
         self.bytes[:] = len(messages[0])
         return np.array(decoded)
 
@@ -115,14 +112,12 @@ class LookaheadRun(Run):
         r = np.clip(correlation, t / 2, 0.5)
         w = period**-0.5 * (t + (1 - t) * diversity) ** -0.25
         c = F32(np.clip(self.committed, 0, min((round(1 / codec.density) - 1) / 2, 9) / period))
-        d = self.decayed_fraction * self.x0
-        change = self.x - self.x0 + d
-        codec.residual = codec.residual - d
+        change = self.x - self.x0 + self.decayed_fraction * self.x0
         u = s * change
         q = codec.roundtrip_with_feedback(s * (F32(1) + c) * change, keys, 1)
         codec.residual -= c * u
         share = F32((1 - r) * float(F32(1 / self.n)))
-        ahead = F32(r) * (u - d + self.x0) + share * codec.residual + F32((1 - r) * w) * q
+        ahead = F32(r) * (u + self.x0) + share * codec.residual + F32((1 - r) * w) * q
         self.x = self.x0 = self.anchor + bfloat16(ahead - F32(r) * self.anchor)
 
         change = change.astype(float)
@@ -130,14 +125,17 @@ class LookaheadRun(Run):
         self.committed = 2 * product / ((change - self.previous_change) ** 2).sum(1, keepdims=True)
         self.innovation = 0.98 * self.innovation + 0.02 / (1 + np.maximum(self.committed, 0))
         self.previous_change = change
-        self.pending = q, change / self.lr_sum, keys.shared
+        f = bfloat16(np.array([self.decayed_fraction]))
+        self.pending = q, f, change / self.lr_sum, keys.shared
         self.lr_sum = 0
         self.decayed_fraction = F32(0)
-        self.traffic.send(self.n - 1, codec.bytes + 8 * 16)  # 15 scalars and the weight
+        scalars = 16 + self.scale.restores_length  # 15, the weight, and one for the fraction f
+        self.traffic.send(self.n - 1, codec.bytes + 8 * scalars)
 
     def receive(self, step):
         if self.pending:
-            (q, u, key), self.pending = self.pending, None
+            (q, f, u, key), self.pending = self.pending, None
+            self.anchor = (F32(1) - sum(F32(1 / self.n) * f for _ in q)) * self.anchor
             for message in q:
                 self.anchor = self.anchor + F32(1 / self.n) * message
             self.scale.observe(u, key)

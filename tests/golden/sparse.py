@@ -49,7 +49,7 @@ def truncate(x, bits):
     return np.ldexp(np.trunc(np.ldexp(fraction, bits)), exponent - bits)
 
 
-def sparse_block(v, group_size, levels):
+def sparse_block(v, group_size):
     """Returns the bytes of one block, as specified in docs/reference/wire-format.md, and its
     decoded values.
     """
@@ -60,40 +60,33 @@ def sparse_block(v, group_size, levels):
         truncate(max(magnitudes.max(), 2.0**-95), 1) / 2**15,
     )
     sizes = (magnitudes[indices] / unit).astype(int)
-    step = max(
-        1, sizes.sum() // max(1, np.count_nonzero(sizes)) if levels == 1 else sizes.max() // levels
-    )
-    multiples = np.minimum(levels, np.floor(sizes / step + 0.5)).astype(int)
-    scale = truncate(
-        unit * min(sizes @ multiples // max(1, multiples @ multiples), 65535 // levels), 8
-    )
-    codes = np.where(multiples > 0, 2 * (rows + multiples) + (v[indices] < 0), 0)
+    is_sent = 2 * sizes >= max(1, sizes.sum() // max(1, np.count_nonzero(sizes)))
+    scale = truncate(unit * (sizes[is_sent].sum() // max(1, is_sent.sum())), 8)
+    codes = np.where(is_sent, 2 * (rows + 1) + (v[indices] < 0), 0)
     planes = [
         np.packbits(codes >> bit & 1, bitorder="little").tobytes()
-        for bit in range((2 * group_size * levels).bit_length())
+        for bit in range((2 * group_size).bit_length())
     ]
     decoded = np.zeros_like(v)
-    decoded[indices] = np.sign(v[indices]) * multiples * scale
+    decoded[indices] = np.sign(v[indices]) * is_sent * scale
     return F32(scale).tobytes()[2:] + b"".join(planes), decoded
 
 
-def sparse_message(v, density, bits):
+def sparse_message(v, density):
     """Returns a message and its decoded values."""
-    group_size, levels = int(1 / density + 0.5), 2 ** (bits - 1) - 1
+    group_size = int(1 / density + 0.5)
     blocks = np.split(v, range(63 * group_size, v.size, 63 * group_size))
-    parts, decoded = zip(*(sparse_block(block, group_size, levels) for block in blocks))
-    return group_size.to_bytes(2, "little") + bytes([levels]) + b"".join(parts), np.concatenate(
-        decoded
-    )
+    parts, decoded = zip(*(sparse_block(block, group_size) for block in blocks))
+    return group_size.to_bytes(2, "little") + b"".join(parts), np.concatenate(decoded)
 
 
-def sparse_case(size, zeros, density, bits):
+def sparse_case(size, zeros, density):
     v = Key(1).normal(np.arange(size)).astype(F32)
     v[:zeros] = 0
     digest = 0
-    for byte in sparse_message(v, density, bits)[0]:
+    for byte in sparse_message(v, density)[0]:
         digest = (digest * 31 + byte) % 2**32
-    return {"size": size, "zeros": zeros, "density": density, "bits": bits, "hash": digest}
+    return {"size": size, "zeros": zeros, "density": density, "hash": digest}
 
 
 def main():
@@ -115,9 +108,9 @@ def main():
         random(2**64 - 1, 37, 0.5),
     ]
     sparse = [
-        sparse_case(size, zeros, density, bits)
+        sparse_case(size, zeros, density)
         for size, zeros in ((37, 1), (140_000, 0), (140_000, 93_000))
-        for density, bits in ((0.001, 2), (1 / 64, 2), (0.15, 2), (1, 2), (1, 3), (1, 4))
+        for density in (0.001, 1 / 64, 0.15, 1)
     ]
     text = json.dumps({"gaussiank": gaussiank, "randk": randk, "sparse": sparse})
     pathlib.Path(__file__).with_name("sparse.json").write_text(text + "\n")

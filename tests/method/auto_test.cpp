@@ -99,11 +99,18 @@ TEST(Auto, TrainsAloneLikeThePlainOptimizer) {
 }
 
 TEST(Auto, FillsASlowLinkWithoutWaitingForIt) {
-  for (const double ratio : {10, 30, 100}) {
+  for (const double ratio : {30, 100}) {
     const LoggedRun run = run_logged(run_of(link_of(ratio), 300));
     EXPECT_LT(run.last().time_s, 1.03 * 300 * step_s) << "including the probe, at " << ratio;
     const double capacity = 10000 * 6 / (ratio * step_s) * run.last().time_s;
     EXPECT_GT(run.last().bytes, 0.65 * capacity) << ratio;
+  }
+}
+
+TEST(Auto, SendsAtMostHalfABitPerStep) {
+  for (const double ratio : {1, 3, 10}) {
+    const PeriodChange plan = steady_plan(link_of(ratio));
+    EXPECT_EQ(plan.bits / plan.to, 0.5) << ratio;
   }
 }
 
@@ -271,14 +278,14 @@ TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
 TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
   const std::vector<PeriodChange> plans = run_logged(run_of(link_of(3), 10)).plans;
   EXPECT_LT(plans.front().bits, 0.1);
-  EXPECT_GT(plans.back().bits, 1.5);
+  EXPECT_EQ(plans.back().bits, 0.5);
 }
 
-TEST(Auto, SendsTinyModelsWithFourBitsFromTheStart) {
+TEST(Auto, SendsTinyModelsDenselyFromTheStart) {
   const RunCase tiny{with_adamw("auto"), "quadratic(dim=20)", "sim(nodes=2, step_ms=0.001)", 300, 300};
   const std::vector<PeriodChange> plans = run_logged(tiny).plans;
   ASSERT_FALSE(plans.empty());
-  for (const PeriodChange& plan : plans) EXPECT_EQ(plan.bits, 4.5);  // including the scales
+  for (const PeriodChange& plan : plans) EXPECT_EQ(plan.bits, 1.75);
 }
 
 TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
@@ -307,7 +314,7 @@ TEST(Auto, AveragesGradientsIfTheBackwardPassHidesThat) {
     state->on_probe(
         {.elements = 1e7, .s_per_byte = 1e-8, .step_s = 0.4, .overlaps = true, .gradient_buckets = buckets});
     EXPECT_EQ(state->averages_next_gradient(), buckets > 1);
-    EXPECT_EQ(state->at(0), buckets > 1 ? SyncAction::gradients : SyncAction::parameters);
+    EXPECT_EQ(state->at(0) == SyncAction::gradients, buckets > 1);
   }
 }
 

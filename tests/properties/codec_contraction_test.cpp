@@ -9,12 +9,10 @@
 namespace tacit::codec_says_laws {
 namespace {
 
-const std::vector<std::string> specs = {"topk(density=0.05)",       "topk(density=0.3)",
-                                        "randk(density=0.3)",       "randk(density=0.9, unbiased=true)",
-                                        "qsgd(bits=4, bucket=16)",  "qsgd(bits=3)",
-                                        "int8(bucket=64)",          "sparse(density=0.2)",
-                                        "sparse(density=1)",        "sparse(density=1, bits=3)",
-                                        "sparse(density=1, bits=4)"};
+const std::vector<std::string> specs = {
+    "topk(density=0.05)",      "topk(density=0.3)", "randk(density=0.3)", "randk(density=0.9, unbiased=true)",
+    "qsgd(bits=4, bucket=16)", "qsgd(bits=3)",      "int8(bucket=64)",    "sparse(density=0.2)",
+    "sparse(density=1)"};
 
 // Recipe validation uses this estimate to bound the consensus step size of gossip.
 TEST(Codecs, ContractionEstimateHoldsForGaussianInput) {

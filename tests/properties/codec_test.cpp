@@ -38,8 +38,7 @@ const std::vector<std::string> specs = {"topk(density=0.05)",
                                         "topk(density=0.05, error_decay=0.9)",
                                         "chunk_topk(k=512, error_decay=1)",
                                         "sparse(density=0.2)",
-                                        "sparse(density=1)",
-                                        "sparse(density=1, bits=3)"};
+                                        "sparse(density=1)"};
 
 // Lossless configurations.
 const std::vector<std::string> lossless = {"dense", "topk(density=1)", "randk(density=1)",

@@ -30,9 +30,7 @@ from training import lone_rank
 
 CPU = torch.device("cpu")
 SIZES = {
-    Format(1, 7): (1, 300),
-    Format(1, 3): (64,),
-    Format(1): (71,),
+    Format(1): (1, 64, 300),
     Format(2): (127,),
     Format(7): (5, 2001),
     Format(64): (5000,),
@@ -104,7 +102,7 @@ def run_pass(kernels):
         0.5,
         [Matrix(0, range(50, 10_050), 0.25, *moments)],
         span[::400],
-        WeightDecays((0, 30, 400, 400, 5000), (0.1, 0, 0.3, 0.02, 0)),
+        WeightDecays((0, 30, 400, 400, 5000), (0.1, 0, 0.3, 0.02, 0), (0.9, 0.7, 0.5, 1, 1)),
     )
     send = kernels.sender(update, results)
     drift = vectors[3].bfloat16()
@@ -157,7 +155,7 @@ def test_tensor_operations_encode_and_decode_bitwise_as_the_host_does():
     compare_with_host("tensor operations")
 
 
-@pytest.mark.parametrize("layout", [Format(100), Format(1, 7)], ids=str)
+@pytest.mark.parametrize("layout", [Format(100), Format(5)], ids=str)
 def test_device_rounds_equal_host_rounds(layout):
     with selftest.process_group(CPU):
         for size in (1, 7, 65_539):
@@ -200,7 +198,7 @@ def test_triton_kernels_compile_without_fused_multiply_add(target, tmp_path, mon
         (kernel, tuple(map(mangle_type, arguments))): options
         for (kernel, *arguments), options in launch.call_args_list
     }
-    assert len(signatures) == 5
+    assert len(signatures) == 6
     for (kernel, types), options in signatures.items():
         source = triton.compiler.ASTSource(kernel, dict(zip(kernel.arg_names, types, strict=True)))
         compiled = triton.compile(source, GPUTarget(*target), options)
@@ -239,7 +237,7 @@ class CountingDevice(TorchDispatchMode):
 
 @pytest.mark.full
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("layout", [Format(83), Format(1, 7)], ids=["sparse", "dense"])
+@pytest.mark.parametrize("layout", [Format(83), Format(5)], ids=["sparse", "dense"])
 @mock.patch("torch.autocast", mock.MagicMock())  # which rejects meta tensors
 def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, layout):
     from transformers import GPT2Config, GPT2LMHeadModel
@@ -259,9 +257,7 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
         model = SiteModel(replica, lone_rank(), looks_ahead=True)
     size, samples = module.num_parameters(), torch.zeros(256)
     message = torch.zeros(layout.bytes(size), dtype=torch.uint8)
-    terms = (SparseTerm * 4)(
-        *[SparseTerm(0, size, layout.group_size, layout.levels, 1, message.data_ptr())] * 4
-    )
+    terms = (SparseTerm * 4)(*[SparseTerm(0, size, layout.group_size, 1, message.data_ptr())] * 4)
     moments, parameters = torch.ones(2, 50257), list(module.parameters())
     matrices = (Rows * 2)(
         *(
@@ -277,7 +273,8 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
         )
     )
     firsts = list(itertools.accumulate(map(torch.numel, parameters[:-1]), initial=0))
-    decays = (WeightDecay * len(firsts))(*zip(firsts, (1e-4 * (p.dim() > 1) for p in parameters)))
+    fractions = [1e-4 * (p.dim() > 1) for p in parameters]
+    decays = (WeightDecay * len(firsts))(*zip(firsts, fractions, (1 - f for f in fractions)))
     for _ in range(2):  # the first round fills caches
         request = Pass(
             own=terms,

@@ -12,7 +12,7 @@ import tacit.torch
 from training import machine
 
 ROWS, STEPS, LR = 41, 60, 1e-5
-METHOD = launch.recipe("auto", schedule="every(1)", global_codec="sparse(density=1, bits=4)")
+METHOD = launch.recipe("auto", schedule="every(1)", global_codec="sparse(density=1)")
 
 
 class DisjointTokens(torch.nn.Sequential):

@@ -96,7 +96,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
         change = 0.02 * torch.randn(size, generator=noise)
         model.write(model.span, model.read(model.span) + change)
         layout, slices = (
-            choices.choice([Format(1, 7), Format(3), Format(83), Format(1023)]),
+            choices.choice([Format(1), Format(3), Format(83), Format(1023)]),
             choices.choice([1, 1, 5]),
         )
         own = (SparseTerm * slices)()
@@ -104,9 +104,7 @@ def run_random_rounds(tensors, ranks, on_device=False):
             itertools.pairwise(size * k // slices for k in range(slices + 1))
         ):
             buffers.append(torch.zeros(layout.bytes(high - low), dtype=torch.uint8))
-            own[k] = SparseTerm(
-                low, high - low, layout.group_size, layout.levels, 1.5, buffers[-1].data_ptr()
-            )
+            own[k] = SparseTerm(low, high - low, layout.group_size, 1.5, buffers[-1].data_ptr())
         if len(buffers) % 3 == 0:
             state.run(PassKind.APPLY, Update.view_of(Pass(**mean)), model)
             mean = {}
@@ -162,9 +160,14 @@ SHARDED = [
     [REPLICATED, pytest.param(SHARDED, marks=pytest.mark.fsdp)],
     ids=["replicated", "sharded"],
 )
-def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models):
+@pytest.mark.parametrize(
+    "meshes",
+    [[(3, 1)], pytest.param([(2, 1), (4, 2)], marks=pytest.mark.full)],
+    ids=["odd", "even"],
+)
+def test_rounds_do_not_depend_on_how_ranks_divide_the_blocks(models, meshes):
     alone = job.run(hash_random_rounds, 1, models=models)
-    for ranks, replicas in [(2, 1), (3, 1), (4, 2)]:
+    for ranks, replicas in meshes:
         results = job.run(hash_random_rounds, ranks, models=models, replicas=replicas)
         assert results == ranks * alone
 

@@ -68,7 +68,7 @@ def train_sites(method, machines, **arguments):
 
 
 def sparse(rows, group_size):
-    decoded = [sparse_message(row, 1 / group_size, bits=2)[1] for row in rows.numpy()]
+    decoded = [sparse_message(row, 1 / group_size)[1] for row in rows.numpy()]
     return torch.from_numpy(np.stack(decoded))
 
 

@@ -127,6 +127,33 @@ def test_the_effective_decay_is_that_of_the_script(sites, name, plan):
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
 
 
+@pytest.mark.parametrize("sites", [2, pytest.param(8, marks=pytest.mark.full)])
+def test_the_effective_decay_of_the_default_method_is_that_of_the_script(sites):
+    first, *_ = launch.attempt(
+        measure_decay, [sites], {"mbit": 3, "ranks_per_site": 1}, name="adamw"
+    )
+    assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
+
+
+def decay_unequally():
+    """Return weights without gradients, which only the first of two sites decays."""
+    model = nn.parallel.DistributedDataParallel(Model())
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
+    for _ in range(200):
+        optimizer.zero_grad()
+        model().backward()
+        if dist.get_rank() == 1:
+            model.module.matrix.weight.grad = None
+        optimizer.step()
+    return model.module.matrix.weight[:, 32:].unique().tolist()
+
+
+def test_the_shared_model_receives_the_mean_of_different_decays():
+    first, second = launch.run(decay_unequally, flags={"method": FIXED_PLAN})
+    assert first == second
+    assert -np.log(first) == pytest.approx(200 * 0.01 * 0.1 / 2, rel=0.03)
+
+
 def measured_fraction(create):
     model = nn.Linear(8, 8, bias=False)
     optimizer = create(model.parameters(), lr=0.01, weight_decay=0.1)

@@ -33,7 +33,6 @@ class SparseTerm(ctypes.Structure):
         ("first", _size),
         ("size", _size),
         ("group_size", _size),
-        ("levels", _size),
         ("weight", ctypes.c_float),
         ("data", _pointer),
     ]
@@ -63,7 +62,7 @@ class Rows(ctypes.Structure):
 
 
 class WeightDecay(ctypes.Structure):
-    _fields_ = [("first", _size), ("fraction", ctypes.c_float)]
+    _fields_ = [("first", _size), ("fraction", ctypes.c_float), ("factor", ctypes.c_float)]
 
 
 class PassKind(enum.IntEnum):

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 15
+ABI = 16
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 

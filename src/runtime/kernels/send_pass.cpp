@@ -34,13 +34,13 @@ HWY_INLINE hn::Vec<D> load_start(D d, const tacit_piece& tile, std::size_t i) {
 }
 
 // Replaces the model with its change, apart from weight decay, and returns the squared norm of that. The
-// residual receives a multiple of the change, and the weight decay as it is.
+// residual receives a multiple of the change.
 double TakeChange(tacit_piece tile, float weight, float decay, float weight_decay) {
   const auto take = [&](auto d, std::size_t i) HWY_ATTR {
     const auto start = load_start(d, tile, i);
     const auto decayed = scaled(d, weight_decay, start);
     const auto change = hn::Add(hn::Sub(hn::LoadU(d, tile.model + i), start), decayed);
-    const auto residual = hn::Sub(scaled(d, decay, hn::LoadU(d, tile.residual + i)), decayed);
+    const auto residual = scaled(d, decay, hn::LoadU(d, tile.residual + i));
     hn::StoreU(hn::Add(residual, scaled(d, weight, change)), d, tile.residual + i);
     hn::StoreU(change, d, tile.model + i);
     return change;
@@ -62,14 +62,13 @@ double TakeChange(tacit_piece tile, float weight, float decay, float weight_deca
 }
 
 // Removes the lead from the residual, and sets the model to a mix of its updated value and the residual.
-void RestoreModel(tacit_piece tile, const tacit_pass& pass, float weight_decay) {
+void RestoreModel(tacit_piece tile, const tacit_pass& pass) {
   const float factor = pass.factor, lead = pass.lead, share = pass.share, keep = pass.keep;
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     hwy::Prefetch(tile.residual + tile.size + i);
     const auto update = scaled(d, factor, hn::LoadU(d, tile.model + i));
     const auto residual = hn::Sub(hn::LoadU(d, tile.residual + i), scaled(d, lead, update));
-    const auto start = load_start(d, tile, i);
-    const auto kept = scaled(d, keep, hn::Add(hn::Sub(update, scaled(d, weight_decay, start)), start));
+    const auto kept = scaled(d, keep, hn::Add(update, load_start(d, tile, i)));
     hn::StoreU(hn::Add(kept, scaled(d, share, residual)), d, tile.model + i);
     hn::StoreU(residual, d, tile.residual + i);
   });
@@ -110,19 +109,19 @@ tacit_piece slice(const tacit_piece& piece, std::size_t offset, std::size_t size
           piece.drift + offset};
 }
 
-// Calls body(part, fraction) for each part of a tile that has one weight decay.
+// Calls body(offset, size, decay) for each run with one weight decay, among `size` elements from `first` on.
 template <class Body>
-void for_each_weight_decay(const tacit_pass& pass, const tacit_piece& tile, const Body& body) {
+void for_each_weight_decay(const tacit_pass& pass, std::size_t first, std::size_t size, const Body& body) {
   const std::span decays(pass.weight_decays, pass.weight_decay_count);
-  if (decays.empty()) return body(tile, 0.0F);
-  auto next = std::ranges::upper_bound(decays, tile.first, {}, &tacit_weight_decay::first);
+  if (decays.empty()) return body(0, size, tacit_weight_decay{0, 0, 1});
+  auto next = std::ranges::upper_bound(decays, first, {}, &tacit_weight_decay::first);
   std::size_t done = 0;
-  for (; next != decays.end() && next->first < tile.first + tile.size; ++next) {
-    const std::size_t end = next->first - tile.first;
-    body(slice(tile, done, end - done), std::prev(next)->fraction);
+  for (; next != decays.end() && next->first < first + size; ++next) {
+    const std::size_t end = next->first - first;
+    body(done, end - done, *std::prev(next));
     done = end;
   }
-  body(slice(tile, done, tile.size - done), std::prev(next)->fraction);
+  body(done, size - done, *std::prev(next));
 }
 
 void add_terms(std::span<const tacit_sparse_term> terms, std::size_t first, Buffer sum) {
@@ -160,22 +159,31 @@ double send_tile(const tacit_pass& pass, const tacit_piece& tile) {
   const std::span own(pass.own, pass.own_count);
   const float multiple = pass.factor * (1 + pass.lead);
   double squared_norm = 0;
-  for_each_weight_decay(pass, tile, [&](const tacit_piece& part, float fraction) {
-    squared_norm += HWY_DYNAMIC_DISPATCH(TakeChange)(part, multiple, pass.decay, fraction);
-  });
+  const auto take_change = [&](std::size_t offset, std::size_t size, const tacit_weight_decay& decay) {
+    squared_norm +=
+        HWY_DYNAMIC_DISPATCH(TakeChange)(slice(tile, offset, size), multiple, pass.decay, decay.fraction);
+  };
+  for_each_weight_decay(pass, tile.first, tile.size, take_change);
   take_samples(pass, tile);
   weight_rows({pass.matrices, pass.matrix_count}, tile, multiple);
   for (const tacit_sparse_term& term : own) encode_blocks(term, tile.first, {tile.residual, tile.size});
-  for_each_weight_decay(pass, tile, [&](const tacit_piece& part, float fraction) {
-    HWY_DYNAMIC_DISPATCH(RestoreModel)(part, pass, fraction);
-  });
+  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass);
   add_terms(own, tile.first, {tile.model, tile.size});
-  add_terms({pass.mean, pass.mean_count}, tile.first, {tile.shared, tile.size});
+  update_shared(pass, tile.first, {tile.shared, tile.size});
   HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);
   return squared_norm;
 }
 
 }  // namespace
+
+void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared) {
+  const auto shrink = [&](std::size_t offset, std::size_t size, const tacit_weight_decay& decay) {
+    const Buffer part{shared.data + offset, size};
+    if (decay.factor != 1) ops::combine(part, std::array{Term{decay.factor, part}});
+  };
+  for_each_weight_decay(pass, first, shared.size, shrink);
+  add_terms({pass.mean, pass.mean_count}, first, shared);
+}
 
 double send_piece(const tacit_pass& pass, const tacit_piece& piece) {
   const std::size_t block = pass.own_count == 0 ? 1 : SparseFormat{pass.own->group_size}.block_size();

@@ -1,5 +1,6 @@
 #pragma once
 
+#include "kernels/buffer.h"
 #include "tacit/device.h"
 
 namespace tacit::kernels {
@@ -7,5 +8,8 @@ namespace tacit::kernels {
 // Runs TACIT_PASS_SEND on a piece of the model, and returns the squared norm of its change. Different pieces
 // may run concurrently.
 double send_piece(const tacit_pass& pass, const tacit_piece& piece);
+
+// Applies a pass's weight decay and mean to the elements of the shared model from `first` on.
+void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared);
 
 }  // namespace tacit::kernels

@@ -24,7 +24,7 @@ using ByGroup = std::array<std::int32_t, lanes>;
 constexpr std::int32_t magnitude_mask = 0x7ffff800, row_mask = 0x3ff;
 
 struct Block {
-  int size, groups, levels, code_bits;
+  int size, groups, code_bits;
   std::ptrdiff_t offset;  // of its first element in the buffer, which may start within the block
   std::byte* bytes;
 };
@@ -36,7 +36,7 @@ struct Codes {
 
 template <class Body>
 HWY_INLINE void for_each_block(const tacit_sparse_term& term, std::size_t first, Buffer buffer, Body body) {
-  const SparseFormat format{term.group_size, term.levels};
+  const SparseFormat format{term.group_size};
   const std::size_t begin = std::max(first, term.first), term_end = term.first + term.size;
   const std::size_t end = std::min(first + buffer.size, term_end), stride = format.block_size();
   if (begin >= end) return;
@@ -46,8 +46,7 @@ HWY_INLINE void for_each_block(const tacit_sparse_term& term, std::size_t first,
        start += stride, bytes += block_bytes) {
     const std::size_t size = std::min(stride, term_end - start);
     body(Block{static_cast<int>(size), static_cast<int>(format.groups_in(size)),
-               static_cast<int>(format.levels), static_cast<int>(format.code_bits()),
-               static_cast<std::ptrdiff_t>(start - first), bytes});
+               static_cast<int>(format.code_bits()), static_cast<std::ptrdiff_t>(start - first), bytes});
   }
 }
 
@@ -73,35 +72,33 @@ HWY_INLINE ByGroup largest_keys(const Block& block, const float* values) {
   return keys;
 }
 
-// Rounds the magnitudes to multiples of a step. The scale is then at most the least-squares one, which makes
+// Sends the elements that reach half of the mean magnitude. The scale is at most their own mean, which makes
 // the codec a contraction for any input.
-HWY_INLINE Codes quantize(const ByGroup& keys, int levels) {
+HWY_INLINE Codes quantize(const ByGroup& keys) {
   std::int32_t exponent = 32;  // keeps the scale a normal number
   for (const std::int32_t key : keys) exponent = std::max(exponent, key >> 23);
   if (exponent == 255) return {.scale = 0x7fc0};
   const auto unit = std::bit_cast<float>((exponent - 15) << 23);
   const auto per_unit = std::bit_cast<float>((254 - (exponent - 15)) << 23);
-  ByGroup sizes, multiples{};
-  std::int32_t sum = 0, nonzero = 0, largest = 0, products = 0, squares = 0;
+  ByGroup sizes;
+  std::int32_t sum = 0;
+  std::int32_t nonzero = 0;
   for (int g = 0; g < lanes; ++g) {
-    const auto size = static_cast<std::int32_t>(std::bit_cast<float>(keys[g] & magnitude_mask) * per_unit);
-    sizes[g] = size;
-    sum += size;
-    nonzero += size > 0 ? 1 : 0;
-    largest = std::max(largest, size);
+    sizes[g] = static_cast<std::int32_t>(std::bit_cast<float>(keys[g] & magnitude_mask) * per_unit);
+    sum += sizes[g];
+    nonzero += sizes[g] > 0 ? 1 : 0;
   }
-  const std::int32_t step = std::max(1, levels == 1 ? sum / std::max(1, nonzero) : largest / levels);
-  for (int level = 0; level < levels; ++level) {
-    for (int g = 0; g < lanes; ++g) multiples[g] += 2 * sizes[g] >= (2 * level + 1) * step ? 1 : 0;
-  }
+  const std::int32_t mean = std::max(1, sum / std::max(1, nonzero));
   Codes result;
+  std::int32_t sent_sum = 0;
+  std::int32_t sent = 0;
   for (int g = 0; g < lanes; ++g) {
-    products += multiples[g] * sizes[g];
-    squares += multiples[g] * multiples[g];
-    const std::int32_t code = ((~keys[g] >> 1 & row_mask) + multiples[g]) << 1 | (keys[g] & 1);
-    result.codes[g] = code * std::min(1, multiples[g]);
+    const std::int32_t is_sent = 2 * sizes[g] >= mean ? 1 : 0;
+    sent_sum += is_sent * sizes[g];
+    sent += is_sent;
+    result.codes[g] = is_sent * (((~keys[g] >> 1 & row_mask) + 1) << 1 | (keys[g] & 1));
   }
-  const std::int32_t units = std::min(products / std::max(1, squares), 0xffff / levels);
+  const std::int32_t units = sent_sum / std::max(1, sent);
   result.scale = std::bit_cast<std::uint32_t>(static_cast<float>(units) * unit) >> 16;
   return result;
 }
@@ -152,8 +149,8 @@ HWY_INLINE void add(const Codes& codes, const Block& block, float weight, Buffer
   const hn::RebindToFloat<decltype(d)> floats;
   for (std::size_t g = 0; g < lanes; g += hn::Lanes(d)) {
     const auto code = hn::LoadU(d, &codes.codes[g]), number = hn::ShiftRight<1>(code);
-    const auto multiple = hn::Min(number, hn::Set(d, block.levels)), row = hn::Sub(number, multiple);
-    const auto size = hn::BitCast(d, hn::Mul(hn::Set(floats, scale), hn::ConvertTo(floats, multiple)));
+    const auto row = hn::Max(hn::Sub(number, hn::Set(d, 1)), hn::Zero(d));
+    const auto size = hn::BitCast(d, hn::Set(floats, scale));
     const auto value =
         hn::IfThenElse(hn::Eq(number, hn::Zero(d)), hn::SignBit(d), hn::Xor(size, hn::ShiftLeft<31>(code)));
     hn::StoreU(hn::BitCast(floats, value), floats, &values[g]);
@@ -167,7 +164,7 @@ HWY_INLINE void add(const Codes& codes, const Block& block, float weight, Buffer
 
 void EncodeBlocks(const tacit_sparse_term& term, std::size_t first, Buffer values) {
   for_each_block(term, first, values, [&](const Block& block) HWY_ATTR {
-    const Codes codes = quantize(largest_keys(block, values.data + block.offset), block.levels);
+    const Codes codes = quantize(largest_keys(block, values.data + block.offset));
     store(codes, block);
     add(codes, block, -1, values);
   });
@@ -195,7 +192,7 @@ void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum) {
 }
 
 double estimate_squared_norm(const tacit_sparse_term& term) {
-  const SparseFormat format{term.group_size, term.levels};
+  const SparseFormat format{term.group_size};
   const std::size_t block_bytes = format.bytes(format.block_size());
   const auto* block = static_cast<const std::byte*>(term.data);
   double sum = 0;
@@ -206,8 +203,7 @@ double estimate_squared_norm(const tacit_sparse_term& term) {
     const std::size_t groups = format.groups_in(std::min(format.block_size(), term.size - first));
     sum += scale * scale * static_cast<double>(groups);
   }
-  const double multiple = term.weight * static_cast<double>(term.levels + 1) / 2;
-  return multiple * multiple * sum;
+  return sum * term.weight * term.weight;
 }
 
 }  // namespace tacit::kernels

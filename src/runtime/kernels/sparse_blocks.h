@@ -12,16 +12,15 @@
 
 namespace tacit::kernels {
 
-// At most one of the two members exceeds 1, so a code holds a sign and either a row or a magnitude.
+// A code is twice the successor of a row, plus a sign. It is 0 if the group sends nothing.
 struct SparseFormat {
   // With 64 groups, a column of a weight matrix would usually lie in one, however large its updates are.
   static constexpr std::size_t groups = 63;
-  static constexpr std::size_t max_group_size = 1023, max_levels = 7, scale_bytes = 2;
+  static constexpr std::size_t max_group_size = 1023, scale_bytes = 2;
 
   std::size_t group_size = 1;
-  std::size_t levels = 1;  // nonzero magnitudes
 
-  [[nodiscard]] std::size_t code_bits() const { return 1 + std::bit_width(group_size * levels); }
+  [[nodiscard]] std::size_t code_bits() const { return 1 + std::bit_width(group_size); }
   [[nodiscard]] std::size_t block_size() const { return groups * group_size; }
   [[nodiscard]] std::size_t groups_in(std::size_t size) const { return (size + group_size - 1) / group_size; }
   // Returns the encoded size of a vector. Its last block may have fewer groups.
@@ -40,7 +39,7 @@ void encode_blocks(const tacit_sparse_term& term, std::size_t first, Buffer valu
 // Adds the term to `sum`. Any bytes are safe to decode.
 void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum);
 
-// Estimates a term's squared norm from its scales alone, as if each group had an element of medium size.
+// Estimates a term's squared norm from its scales alone, as if each group sent an element.
 double estimate_squared_norm(const tacit_sparse_term& term);
 
 }  // namespace tacit::kernels

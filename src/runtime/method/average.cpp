@@ -26,7 +26,7 @@ void AverageScalars::open(const UpdateScale::Update& update) {
   const auto [first, second] = votes.pack();
   const bool measures = node_.method.schedule->wants_consensus_distance && weight_ > 0;
   const PeriodStats stats = std::exchange(node_.stats, {});
-  node_.weight_decay.clear();
+  node_.weight_decay.encode();
   sums_ = {first,
            second,
            stats.loss_sum,

@@ -97,6 +97,7 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   tacit_pass pass =
       make_pass(TACIT_PASS_SEND, weights.lookahead ? all_reduce_.next_terms(*weights.lookahead) : Terms(),
                 has_mean_ ? all_reduce_.mean_terms() : Terms());
+  set_weight_decays(pass, has_mean_);
   pass.factor = weights.factor;
   pass.decay = weights.decay;
   pass.lead = weights.lead;
@@ -105,9 +106,6 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   const std::span matrices = rows_.matrices(all_reduce_.own_share());
   pass.matrices = matrices.data();
   pass.matrix_count = matrices.size();
-  const std::span weight_decays = node_.weight_decay.ranges();
-  pass.weight_decays = weight_decays.data();
-  pass.weight_decay_count = weight_decays.size();
   samples_.request(pass);
   const double squared_norm =
       node_.config.is_external ? run_in_storage(pass).squared_norm : run_on_parameters(pass);
@@ -144,6 +142,12 @@ tacit_pass LookaheadRound::make_pass(tacit_pass_kind kind, SparseAllReduce::Term
   pass.mean = mean.data();
   pass.mean_count = mean.size();
   return pass;
+}
+
+void LookaheadRound::set_weight_decays(tacit_pass& pass, bool applies_mean) const {
+  const std::span ranges = node_.weight_decay.ranges(applies_mean);
+  pass.weight_decays = ranges.data();
+  pass.weight_decay_count = ranges.size();
 }
 
 tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
@@ -223,21 +227,24 @@ void LookaheadRound::apply() {
 }
 
 void LookaheadRound::apply_mean() {
+  tacit_pass pass = make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms());
+  set_weight_decays(pass, true);
   if (node_.config.is_external) {
-    run_in_storage(make_pass(TACIT_PASS_APPLY, {}, all_reduce_.mean_terms()));
+    run_in_storage(pass);
     return;
   }
   const auto access = is_delayed_ ? Parameters::Access::update : Parameters::Access::write;
   node_.parameters.pass(node_.parameters.all(), access, [&](const Parameters::Visit& visit) {
     const Buffer x = visit.x, anchor = visit.chunk.of(node_.buffers.anchor);
     if (is_delayed_) keep_only_change(visit);
-    all_reduce_.add_mean(visit.chunk, anchor);
+    kernels::update_shared(pass, visit.chunk.offset, anchor);
     is_delayed_ ? ops::combine(x, std::array{Term{1, anchor}, Term{1, x}}) : ops::copy(anchor, x);
   });
   if (is_delayed_) clear_drift();
 }
 
-// A pipelined round also carried the previous round's mean, for which the message is the best estimate.
+// A pipelined round also carried the previous round's mean, for which the message is the best estimate. The
+// round's weight decay is lost.
 void LookaheadRound::roll_back() {
   if (!is_sent_) return;
   is_sent_ = false;
@@ -276,6 +283,7 @@ void LookaheadRound::serialize(Archive& archive) {
 void LookaheadRound::serialize_round(Archive& archive, const InFlight& round) {
   is_sent_ = true;
   is_delayed_ = true;
+  node_.weight_decay.serialize_round(archive);
   if (!archive.loading()) return all_reduce_.save_round(archive, round.received);
   all_reduce_.load_message(archive);
   round.received ? all_reduce_.load_result(archive)

@@ -50,6 +50,7 @@ class LookaheadRound final : public Average {
   [[nodiscard]] double anchor_squared_norm();
   [[nodiscard]] tacit_pass make_pass(tacit_pass_kind kind, SparseAllReduce::Terms own = {},
                                      SparseAllReduce::Terms mean = {}) const;
+  void set_weight_decays(tacit_pass& pass, bool applies_mean) const;
   tacit_pass run_in_storage(tacit_pass pass);
   [[nodiscard]] unsigned short* drift_of(Chunk chunk) const;
   void load_start(Chunk chunk, Buffer start) const;

@@ -17,7 +17,7 @@ NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
       buffers(allocate_buffers(method, config, layout, engine)),
       parameters(layout, storage, buffers),
       schedule(method, horizon),
-      weight_decay(layout, method.rescales) {}
+      weight_decay(method, layout) {}
 
 StepKeys NodeContext::keys(Channel channel, long step) const {
   constexpr std::uint64_t shared = ~std::uint64_t{0};

@@ -94,13 +94,13 @@ std::span<const double> RowWeights::encode(double message_bytes) {
   return sent_;
 }
 
-void RowWeights::receive(std::span<const Message> messages) {
+void RowWeights::receive(std::span<const Message> messages, std::size_t weight_at) {
   for (std::size_t k = 0; k < sent_.size() * sizeof(double); ++k) {
     float sum = 0, total = 0;
     for (std::size_t rank = 0; rank < messages.size(); ++rank) {
       const std::byte code = std::as_bytes(messages[rank].scalars.last(sent_.size()))[k];
       if (std::cmp_equal(rank, node_.engine.rank()) || code == std::byte{}) continue;
-      const auto weight = static_cast<float>(messages[rank].scalars.last(sent_.size() + 1).front());
+      const auto weight = static_cast<float>(messages[rank].scalars[weight_at]);
       sum += weight * from_code(code);
       total += weight;
     }

@@ -28,9 +28,9 @@ class RowWeights {
 
   // Returns the scalars to send, which hold one byte for each of the next rows.
   [[nodiscard]] std::span<const double> encode(double message_bytes);
-  // Reads these scalars from the end of each rank's message, where they follow its weight, and moves on to
-  // the following rows.
-  void receive(std::span<const Message> messages);
+  // Reads these scalars from the end of each rank's message, and moves on to the following rows. `weight_at`
+  // is the index of the message's weight.
+  void receive(std::span<const Message> messages, std::size_t weight_at);
   void serialize(Archive& archive);
 
  private:

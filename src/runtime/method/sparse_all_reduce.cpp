@@ -136,6 +136,7 @@ void SparseAllReduce::send(long step, std::span<double> scalars, double weight) 
       std::ranges::copy(sent_.means[rank()], sent_.means[static_cast<std::size_t>(other)].begin());
   }
   std::vector<double>& sent_scalars = outbox_.set_scalars(scalars, weight);
+  std::ranges::copy(node_.weight_decay.scalars(), std::back_inserter(sent_scalars));
   std::ranges::copy(rows_.encode(static_cast<double>(sent_.slices.front().bytes().size())),
                     std::back_inserter(sent_scalars));
   const ByteView bytes = outbox_.messages[outbox_.slot];
@@ -207,7 +208,8 @@ void SparseAllReduce::read_updates() {
     for (std::size_t k = 0; k < scalars_.size(); ++k) scalars_[k] += message.scalars[k];
     total_weight += message.scalars[scalars_.size()];
   }
-  rows_.receive(messages_);
+  node_.weight_decay.receive(messages_, scalars_.size());
+  rows_.receive(messages_, scalars_.size());
   summands_.clear();
   for (const Message& message : messages_) {
     const double weight = message.scalars[scalars_.size()];
@@ -219,7 +221,9 @@ void SparseAllReduce::read_updates() {
 
 void SparseAllReduce::accumulate_slice() {
   holds_slice_ = true;
-  add_mean(slices_[rank()], slice_residual_);
+  for (const auto& [message, weight] : summands_) {
+    if (weight > 0) message.add_to(slices_[rank()].offset, weight, slice_residual_);
+  }
 }
 
 void SparseAllReduce::read_means() {
@@ -236,12 +240,6 @@ void SparseAllReduce::add_summand(ByteView bytes, Chunk range, float weight) {
   if (summands_.size() != rank()) message.validate();
   summands_.push_back({message, weight});
   charge(codec_.decode_cost, message);
-}
-
-void SparseAllReduce::add_mean(Chunk chunk, Buffer sum) const {
-  for (const auto& [message, weight] : summands_) {
-    if (weight > 0) message.add_to(chunk.offset, weight, sum);
-  }
 }
 
 SparseAllReduce::Terms SparseAllReduce::own_terms(const OwnMessage& message, float weight) {

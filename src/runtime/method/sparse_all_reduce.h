@@ -20,7 +20,7 @@ namespace tacit {
 // Functions that work on one chunk may run concurrently for different chunks, and do not fail.
 class SparseAllReduce {
  public:
-  // Each round also carries some of the moments of `rows`.
+  // Each round also carries the node's weight decay, and some of the moments of `rows`.
   SparseAllReduce(NodeContext& node, RowWeights& rows);
 
   // The next round. begin() creates a message of zeros within a budget of `bits` per element, or with the
@@ -46,11 +46,10 @@ class SparseAllReduce {
   [[nodiscard]] double received_s() const { return received_s_; }
   // This includes a confirmation that has arrived since receive(), if the engine can time it.
   [[nodiscard]] double confirmed_s() const;
-  // Adds a chunk of the mean to `sum`, between receive() and the next send() or release().
-  void add_mean(Chunk chunk, Buffer sum) const;
   void release();
 
-  // Describe the next message, the sent one and the mean, for one pass.
+  // Describe the next message, the sent one and the mean, for one pass. The mean exists between receive() and
+  // the next send() or release().
   using Terms = std::span<const tacit_sparse_term>;
   [[nodiscard]] Terms next_terms(float weight) { return own_terms(next_, weight); }
   [[nodiscard]] Terms sent_terms(float weight) { return own_terms(sent_, weight); }

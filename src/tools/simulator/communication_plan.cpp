@@ -176,8 +176,9 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
   const bool looks_ahead = method_.looks_ahead && rounds.due != SyncAction::exact;
   if (CommOp& op = current_.models.back(); looks_ahead) {
     const double slice_bytes = slicing == Slicing::pipelined ? op.bytes / 2 : op.bytes;
-    op.scalar_bytes +=
-        static_cast<double>(sizeof(double) * RowWeights::scalar_count(method_, layout_, slice_bytes));
+    const std::size_t scalars =
+        WeightDecay::scalar_count(method_, layout_) + RowWeights::scalar_count(method_, layout_, slice_bytes);
+    op.scalar_bytes += static_cast<double>(sizeof(double) * scalars);
   }
   if (slicing == Slicing::two_passes) {
     current_.models.push_back({.kind = CommOp::Kind::all_gather,

@@ -54,8 +54,9 @@ class TensorKernels:
             own = update.own_at(piece.span)
             for term in own:
                 self.encode(term.covering(piece.span), piece.residual)
-            self.restore_model(piece, update, decays)
+            self.restore_model(piece, update)
             self.add_all(own, piece.span, piece.model)
+            self.shrink_shared(piece, decays)
             self.add_all(update.mean, piece.span, piece.shared)
             self.pull_model(piece, update.keep)
 
@@ -79,23 +80,25 @@ class TensorKernels:
     def take_change(self, piece: Piece, multiple: float, decay: float, decays: Any) -> torch.Tensor:
         """Replace the model with its change, apart from weight decay, and return its squared norm.
 
-        The residual receives a multiple of the change, and the weight decay as it is.
+        The residual receives a multiple of the change.
         """
         change = piece.model.sub_(piece.start())
-        piece.residual.mul_(decay)
-        for one, fraction in decays.decayed_parts(piece):
-            decayed = one.start().mul_(fraction)
-            one.model.add_(decayed)
-            one.residual.sub_(decayed)
-        piece.residual.add_(change, alpha=multiple)
+        for one, fraction, _ in decays.parts(piece):
+            if fraction:
+                one.model.add_(one.start().mul_(fraction))
+        piece.residual.mul_(decay).add_(change, alpha=multiple)
         return change.dot(change)
 
-    def restore_model(self, piece: Piece, update: Update, decays: Any) -> None:
+    def shrink_shared(self, piece: Piece, decays: Any) -> None:
+        """Apply the sites' mean weight decay to the shared model."""
+        for one, _, factor in decays.parts(piece):
+            if factor != 1:
+                one.shared.mul_(factor)
+
+    def restore_model(self, piece: Piece, update: Update) -> None:
         """Remove the lead from the residual, and mix the rest with the updated model."""
         scaled = piece.model.mul_(update.factor)
         piece.residual.sub_(scaled, alpha=update.lead)
-        for one, fraction in decays.decayed_parts(piece):
-            one.model.sub_(one.start().mul_(fraction))
         scaled.add_(piece.start()).mul_(update.keep).add_(piece.residual, alpha=update.share)
 
     def pull_model(self, piece: Piece, keep: float) -> None:
@@ -110,9 +113,7 @@ class TensorKernels:
             bits = part(values, term.span, span).view(torch.int32)
             bits = pad(bits, (0, -len(span) % layout.group_size)).view(len(data), -1, groups)
             inverted_rows = 0x3FF - _indices(layout.group_size, bits)[:, None]
-            scales, codes = _quantize(
-                (bits & 0x7FFFF800 | inverted_rows << 1 | (bits < 0)).amax(1), layout.levels
-            )
+            scales, codes = _quantize((bits & 0x7FFFF800 | inverted_rows << 1 | (bits < 0)).amax(1))
             planes = (
                 pad(codes, (0, -groups % 8))[:, None] >> _indices(layout.code_bits, bits)[:, None]
             ).byte() & 1
@@ -135,20 +136,19 @@ class TensorKernels:
             codes = (planes << _indices(layout.code_bits, planes)[:, None]).sum(
                 1, dtype=torch.int32
             )[:, :groups]
-            multiples = (codes >> 1).clamp(max=layout.levels)
-            within = ((codes >> 1) - multiples) * groups + _indices(groups, codes)
+            within = ((codes >> 1) - 1) * groups + _indices(groups, codes)
             indices = (
                 within
                 + _indices(len(data), codes)[:, None] * layout.block_size
                 + (blocks.start - span.start)
             )
             is_sent = (
-                (multiples > 0)
+                (codes > 1)
                 & (within < len(blocks) // len(data))
                 & (indices >= 0)
                 & (indices < len(span))
             )
-            values = scales * multiples.where(codes & 1 == 0, -multiples)
+            values = scales.where(codes & 1 == 0, -scales)
             total.index_add_(
                 0, indices.clamp(0, len(span) - 1).flatten(), values.where(is_sent, -0.0).flatten()
             )
@@ -235,7 +235,7 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
     span, earlier = range(vectors.shape[1]), list[Term]()
     model, shared, residual = vectors
     piece = Piece(span, model, shared, residual, torch.zeros_like(model, dtype=torch.bfloat16))
-    for layout in (Format(5), Format(1, 7)):
+    for layout in (Format(5), Format(1)):
         own = [
             Term(
                 span,
@@ -255,7 +255,7 @@ def _trial(kernels: TensorKernels, device: torch.device) -> torch.Tensor:
             keep=0.5,
             matrices=[],
             sampled=range(0),
-            weight_decays=WeightDecays((0, 300, 301), (0.125, 0.0, 0.03125)),
+            weight_decays=WeightDecays((0, 300, 301), (0.125, 0.0, 0.03125), (0.9, 1.0, 0.999)),
         )
         kernels.sender(update, vectors.new_zeros(1))(piece)
         earlier = own
@@ -286,7 +286,7 @@ def _equal_blocks(term: Term) -> Iterator[tuple[range, int, torch.Tensor]]:
         yield partial, ceil_div(rest, term.layout.group_size), term.covering(partial).data[None]
 
 
-def _quantize(keys: torch.Tensor, levels: int) -> tuple[torch.Tensor, torch.Tensor]:
+def _quantize(keys: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Return each block's scale, before its truncation to bfloat16, and each group's code."""
 
     def total(values: torch.Tensor) -> torch.Tensor:
@@ -297,17 +297,10 @@ def _quantize(keys: torch.Tensor, levels: int) -> tuple[torch.Tensor, torch.Tens
         (field << 23).view(torch.float32) for field in (exponent - 15, 254 - (exponent - 15))
     )
     sizes = ((keys & 0x7FFFF800).view(torch.float32) * per_unit).where(exponent < 255, 0).int()
-    step = (
-        total(sizes) // total(sizes > 0).clamp(min=1)
-        if levels == 1
-        else sizes.amax(1, keepdim=True) // levels
-    ).clamp(min=1)
-    multiples = ((2 * sizes + step) // (2 * step)).clamp(max=levels)
-    units = (total(multiples * sizes) // total(multiples * multiples).clamp(min=1)).clamp(
-        max=0xFFFF // levels
-    )
-    codes = ((~keys >> 1 & 0x3FF) + multiples) << 1 | keys & 1
-    return (units * unit).where(exponent < 255, torch.nan), codes * (multiples > 0)
+    is_sent = 2 * sizes >= (total(sizes) // total(sizes > 0).clamp(min=1)).clamp(min=1)
+    units = total(is_sent * sizes) // total(is_sent).clamp(min=1)
+    codes = ((~keys >> 1 & 0x3FF) + 1) << 1 | keys & 1
+    return (units * unit).where(exponent < 255, torch.nan), codes * is_sent
 
 
 def _indices(count: int, like: torch.Tensor) -> torch.Tensor:

@@ -22,11 +22,10 @@ class Format:
     """See `kernels::SparseFormat`."""
 
     group_size: int
-    levels: int = 1
 
     @property
     def code_bits(self) -> int:
-        return 1 + (self.group_size * self.levels).bit_length()
+        return 1 + self.group_size.bit_length()
 
     @property
     def block_size(self) -> int:
@@ -55,7 +54,7 @@ class Term:
 
     @staticmethod
     def view_of(term: SparseTerm) -> Term:
-        layout = Format(term.group_size, term.levels)
+        layout = Format(term.group_size)
         data = _staging.host_bytes(term.data, layout.bytes(term.size))
         return Term(range(term.first, term.first + term.size), term.weight, layout, data)
 
@@ -64,7 +63,6 @@ class Term:
             self.span.start,
             len(self.span),
             self.layout.group_size,
-            self.layout.levels,
             self.weight,
             self.data.data_ptr(),
         )

@@ -28,9 +28,11 @@ class _DecayTable(NamedTuple):
 
     firsts: torch.Tensor
     fractions: torch.Tensor
+    factors: torch.Tensor
 
-    def arguments(self, piece: Piece) -> tuple[torch.Tensor, torch.Tensor, int]:
-        return self.firsts - piece.span.start, self.fractions, len(self.firsts).bit_length() - 1
+    def search(self, piece: Piece) -> tuple[torch.Tensor, int]:
+        """Return the arguments of `_find_entry`."""
+        return self.firsts - piece.span.start, len(self.firsts).bit_length() - 1
 
 
 class TritonKernels(TensorKernels):
@@ -45,20 +47,27 @@ class TritonKernels(TensorKernels):
             _staging.copy(target, source)
             return target
 
-        firsts = upload(decays.firsts, torch.int64)
-        return _DecayTable(firsts, upload(decays.fractions, torch.float32))
+        return _DecayTable(
+            upload(decays.firsts, torch.int64),
+            upload(decays.fractions, torch.float32),
+            upload(decays.factors, torch.float32),
+        )
 
     def take_change(
         self, piece: Piece, multiple: float, decay: float, decays: _DecayTable
     ) -> torch.Tensor:
         squares = piece.model.new_empty(ceil_div(len(piece.span), _ELEMENTS.value))
         weights = float(multiple), float(decay)
-        _launch_on_piece(take_change, piece, squares, *weights, *decays.arguments(piece))
+        table = decays.fractions, *decays.search(piece)
+        _launch_on_piece(take_change, piece, squares, *weights, *table)
         return squares.sum()
 
-    def restore_model(self, piece: Piece, update: Update, decays: _DecayTable) -> None:
+    def shrink_shared(self, piece: Piece, decays: _DecayTable) -> None:
+        _launch_on_piece(shrink_shared, piece, decays.factors, *decays.search(piece))
+
+    def restore_model(self, piece: Piece, update: Update) -> None:
         weights = update.factor, update.lead, update.share, update.keep
-        _launch_on_piece(restore_model, piece, *map(float, weights), *decays.arguments(piece))
+        _launch_on_piece(restore_model, piece, *map(float, weights))
 
     def pull_model(self, piece: Piece, keep: float) -> None:
         _launch_on_piece(pull_model, piece, float(keep))
@@ -89,16 +98,7 @@ def _launch_on_piece(kernel, piece, *arguments):
 def _launch_on_blocks(kernel, term, *arguments):
     layout, size = term.layout, len(term.span)
     programs = ceil_div(size, _BLOCKS.value * layout.block_size)
-    _launch(
-        kernel,
-        programs,
-        term.data,
-        size,
-        layout.group_size,
-        layout.levels,
-        layout.code_bits,
-        *arguments,
-    )
+    _launch(kernel, programs, term.data, size, layout.group_size, layout.code_bits, *arguments)
 
 
 def _kernel(function):
@@ -108,28 +108,32 @@ def _kernel(function):
 
 @_kernel
 def take_change(
-    model, shared, residual, drift, size, squares, multiple, decay, firsts, fractions, depth
+    model, shared, residual, drift, size, squares, multiple, decay, fractions, firsts, depth
 ):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
     start = _load_start(shared + i, drift + i, i < size)
-    decayed = _weight_decay(firsts, fractions, depth, i) * start
+    decayed = tl.load(fractions + _find_entry(firsts, depth, i)) * start
     change = tl.load(model + i, i < size, 0.0) - start + decayed
     held = tl.load(residual + i, i < size, 0.0)
-    tl.store(residual + i, decay * held - decayed + multiple * change, i < size)
+    tl.store(residual + i, decay * held + multiple * change, i < size)
     tl.store(model + i, change, i < size)
     tl.store(squares + tl.program_id(0), tl.sum(change * change))
 
 
 @_kernel
-def restore_model(
-    model, shared, residual, drift, size, factor, lead, share, keep, firsts, fractions, depth
-):
+def shrink_shared(model, shared, residual, drift, size, factors, firsts, depth):
+    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
+    factor = tl.load(factors + _find_entry(firsts, depth, i))
+    tl.store(shared + i, factor * tl.load(shared + i, i < size, 0.0), i < size)
+
+
+@_kernel
+def restore_model(model, shared, residual, drift, size, factor, lead, share, keep):
     i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
     update = factor * tl.load(model + i, i < size, 0.0)
     held = tl.load(residual + i, i < size, 0.0) - lead * update
     start = _load_start(shared + i, drift + i, i < size)
-    decayed = _weight_decay(firsts, fractions, depth, i) * start
-    tl.store(model + i, keep * (update - decayed + start) + share * held, i < size)
+    tl.store(model + i, keep * (update + start) + share * held, i < size)
     tl.store(residual + i, held, i < size)
 
 
@@ -144,7 +148,7 @@ def pull_model(model, shared, residual, drift, size, keep):
 
 
 @_kernel
-def encode(data, size, group_size, levels, code_bits, values):
+def encode(data, size, group_size, code_bits, values):
     data, first, length, groups = _locate(data, size, group_size, code_bits)
     group = tl.arange(0, _LANES)[None, :]
     byte = tl.arange(0, _LANES // 8)[None, :]
@@ -156,7 +160,7 @@ def encode(data, size, group_size, levels, code_bits, values):
             tl.int32, bitcast=True
         )
         keys = tl.maximum(keys, bits & 0x7FFFF800 | (0x3FF - row) << 1 | bits >> 31 & 1)
-    scale, codes = _quantize(keys, levels)
+    scale, codes = _quantize(keys)
     tl.store(
         data + byte, (scale >> 8 * (byte & 1)).to(tl.uint8), (byte < _SCALE_BYTES) & (length > 0)
     )
@@ -165,20 +169,12 @@ def encode(data, size, group_size, levels, code_bits, values):
         tl.store(
             data + _SCALE_BYTES + bit * plane_bytes + byte, plane.to(tl.uint8), byte < plane_bytes
         )
-    _scatter(
-        values,
-        size,
-        first,
-        length,
-        groups,
-        levels,
-        -(scale << 16).to(tl.float32, bitcast=True),
-        codes,
-    )
+    negated = -(scale << 16).to(tl.float32, bitcast=True)
+    _scatter(values, size, first, length, groups, negated, codes)
 
 
 @_kernel
-def add(data, size, group_size, levels, code_bits, total, offset, total_size, weight):
+def add(data, size, group_size, code_bits, total, offset, total_size, weight):
     data, first, length, groups = _locate(data, size, group_size, code_bits)
     group, codes = tl.arange(0, _LANES)[None, :], tl.zeros((_BLOCKS, _LANES), tl.int32)
     for bit in range(code_bits):
@@ -190,16 +186,8 @@ def add(data, size, group_size, levels, code_bits, total, offset, total_size, we
         tl.load(data, length > 0, 0).to(tl.int32) << 16
         | tl.load(data + 1, length > 0, 0).to(tl.int32) << 24
     )
-    _scatter(
-        total,
-        total_size,
-        offset + first,
-        length,
-        groups,
-        levels,
-        weight * scale.to(tl.float32, bitcast=True),
-        codes,
-    )
+    weighted = weight * scale.to(tl.float32, bitcast=True)
+    _scatter(total, total_size, offset + first, length, groups, weighted, codes)
 
 
 @triton.jit
@@ -209,13 +197,13 @@ def _load_start(shared, drift, mask):
 
 
 @triton.jit
-def _weight_decay(firsts, fractions, depth, i):
-    """Return the fraction of the last entry that does not start after each element."""
+def _find_entry(firsts, depth, i):
+    """Return the index of the last entry that does not start after each element."""
     entry = tl.zeros_like(i)
     for level in range(depth):
         later = entry + (1 << (depth - 1 - level))
         entry = tl.where(tl.load(firsts + later) <= i, later, entry)
-    return tl.load(fractions + entry)
+    return entry
 
 
 @triton.jit
@@ -233,7 +221,7 @@ def _locate(data, size, group_size, code_bits):
 
 
 @triton.jit
-def _quantize(keys, levels):
+def _quantize(keys):
     """Return the 16 bits of each block's scale, and each group's code."""
     exponent = tl.maximum(tl.max(keys, 1, keep_dims=True) >> 23, 32)
     unit = ((exponent - 15) << 23).to(tl.float32, bitcast=True)
@@ -242,14 +230,11 @@ def _quantize(keys, levels):
         tl.where(exponent < 255, keys & 0x7FFFF800, 0).to(tl.float32, bitcast=True) * per_unit
     ).to(tl.int32)
     mean = _quotient_of_sums(sizes, tl.minimum(sizes, 1))
-    step = tl.maximum(tl.where(levels == 1, mean, tl.max(sizes, 1, keep_dims=True) // levels), 1)
-    multiples = tl.minimum((2 * sizes + step) // (2 * step), levels)
-    units = tl.minimum(
-        _quotient_of_sums(multiples * sizes, multiples * multiples), 0xFFFF // levels
-    )
+    is_sent = 2 * sizes >= tl.maximum(mean, 1)
+    units = _quotient_of_sums(tl.where(is_sent, sizes, 0), is_sent.to(tl.int32))
     scale = (units.to(tl.float32) * unit).to(tl.int32, bitcast=True) >> 16
-    codes = (0x3FF - (keys >> 1 & 0x3FF) + multiples) << 1 | keys & 1
-    return tl.where(exponent < 255, scale, 0x7FC0), tl.where(multiples > 0, codes, 0)
+    codes = (0x3FF - (keys >> 1 & 0x3FF) + 1) << 1 | keys & 1
+    return tl.where(exponent < 255, scale, 0x7FC0), tl.where(is_sent, codes, 0)
 
 
 @triton.jit
@@ -260,14 +245,13 @@ def _quotient_of_sums(dividends, divisors):
 
 
 @triton.jit
-def _scatter(total, total_size, first, length, groups, levels, scale, codes):
+def _scatter(total, total_size, first, length, groups, scale, codes):
     """Add the decoded blocks, which start at the elements `first` of a vector.
 
     No two groups share an element.
     """
-    multiples = tl.minimum(codes >> 1, levels)
-    within = ((codes >> 1) - multiples) * groups + tl.arange(0, _LANES)[None, :]
+    within = ((codes >> 1) - 1) * groups + tl.arange(0, _LANES)[None, :]
     i = first + within
-    is_sent = (multiples > 0) & (within < length) & (i >= 0) & (i < total_size)
-    values = scale * tl.where(codes & 1 == 0, multiples, -multiples).to(tl.float32)
+    is_sent = (codes > 1) & (within < length) & (i >= 0) & (i < total_size)
+    values = scale * tl.where(codes & 1 == 0, 1.0, -1.0)
     tl.store(total + i, tl.load(total + i, is_sent, 0.0) + values, is_sent)

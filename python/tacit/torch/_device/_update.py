@@ -83,23 +83,25 @@ class WeightDecays:
 
     firsts: tuple[int, ...] = (0,)
     fractions: tuple[float, ...] = (0.0,)
+    factors: tuple[float, ...] = (1.0,)
 
     @staticmethod
     def copy_of(entries: list[WeightDecay]) -> WeightDecays:
-        return WeightDecays(*zip(*((entry.first, entry.fraction) for entry in entries)))
+        return WeightDecays(*zip(*((one.first, one.fraction, one.factor) for one in entries)))
 
     def native(self) -> ctypes.Array[WeightDecay]:
-        return (WeightDecay * len(self.firsts))(*map(WeightDecay, self.firsts, self.fractions))
+        entries = map(WeightDecay, self.firsts, self.fractions, self.factors)
+        return (WeightDecay * len(self.firsts))(*entries)
 
-    def decayed_parts(self, piece: Piece) -> Iterator[tuple[Piece, float]]:
-        """Yield the parts of a piece that weight decay has shrunk, and by which fraction."""
+    def parts(self, piece: Piece) -> Iterator[tuple[Piece, float, float]]:
+        """Yield the parts of a piece, each with its fraction and its factor."""
         span = piece.span
         ends = (*self.firsts[1:], span.stop)
         low = bisect.bisect_right(self.firsts, span.start) - 1
         for index in range(low, bisect.bisect_left(self.firsts, span.stop)):
-            if fraction := self.fractions[index]:
-                common = overlap(span, range(self.firsts[index], ends[index]))
-                yield Piece(common, *(part(vector, span, common) for vector in piece[1:])), fraction
+            common = overlap(span, range(self.firsts[index], ends[index]))
+            vectors = (part(vector, span, common) for vector in piece[1:])
+            yield Piece(common, *vectors), self.fractions[index], self.factors[index]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -117,6 +119,12 @@ class Update:
     sampled: range  # of the model
     weight_decays: WeightDecays = WeightDecays()
     mean_norm: float = 0
+
+    def without_mean(self) -> Update:
+        """Return an update that leaves the shared model as it is."""
+        factors = (1.0,) * len(self.weight_decays.factors)
+        decays = dataclasses.replace(self.weight_decays, factors=factors)
+        return dataclasses.replace(self, mean=[], weight_decays=decays)
 
     def own_at(self, span: range) -> list[Term]:
         """Return the term of `own` that contains a piece, if there is a message."""

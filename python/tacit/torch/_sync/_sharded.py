@@ -112,8 +112,8 @@ class ShardedState:
 
     @staticmethod
     def max_bytes(model: FlatView, ranks: Ranks) -> int:
-        """Return the size of a rank's state: shared model, drift, progress and residual."""
-        return (4 + 2 + 4) * len(model.local.span) + 4 * len(model.span) // ranks.size
+        """Return a rank's largest state: shared model, drift, progress, edits and residual."""
+        return (4 + 2 + 4 + 4) * len(model.local.span) + 4 * len(model.span) // ranks.size
 
     @property
     def overwrites_mean(self) -> bool:
@@ -124,7 +124,7 @@ class ShardedState:
     def run(self, kind: PassKind, update: Update, model: FlatView) -> torch.Tensor | None:
         """Run a pass. If it measures anything, return its squared norm followed by its samples."""
         if self._edits.is_replaced:
-            update = dataclasses.replace(update, mean=[])
+            update = update.without_mean()
         if update.mean:
             self._edits.mean_norms.append(update.mean_norm)
         with self.local.computing():
@@ -211,8 +211,10 @@ class ShardedState:
     def _apply(self, model: FlatView, update: Update) -> None:
         mean = self._distribute(update.mean)
         own = self._distribute(update.own)
+        decays = self._kernels.prepare_decays(update.weight_decays, self._device)
 
         def apply_piece(piece: Piece) -> None:
+            self._kernels.shrink_shared(piece, decays)
             self._kernels.add_all(mean, piece.span, piece.shared)
             self._kernels.add_all(own, piece.span, piece.residual)
             piece.drift.copy_(update.share * piece.residual)

@@ -1,4 +1,4 @@
-// The `sparse` codec: the position and sign of the largest element in each group, or 2 to 4 bits per element.
+// The `sparse` codec: the position and sign of the largest element in each group.
 #include "algorithms/compression/sparse_codec.h"
 
 #include "algorithms/compression/encoding.h"
@@ -11,18 +11,14 @@ namespace {
 Format read_header(ByteView message) {
   if (message.size() < header_bytes)
     fail("sparse: a message must have at least {} bytes, got {}", header_bytes, message.size());
-  const Format format{load_value<std::uint16_t>(message, 0), load_value<std::uint8_t>(message, 2)};
-  const bool is_sparse =
-      format.levels == 1 && 1 <= format.group_size && format.group_size <= Format::max_group_size;
-  const bool is_dense = format.group_size == 1 && (format.levels == 3 || format.levels == Format::max_levels);
-  if (!is_sparse && !is_dense)
-    fail("sparse: groups of {} elements with {} levels are invalid", format.group_size, format.levels);
+  const Format format{load_value<std::uint16_t>(message, 0)};
+  if (format.group_size < 1 || format.group_size > Format::max_group_size)
+    fail("sparse: groups of {} elements are invalid", format.group_size);
   return format;
 }
 
 ByteView with_header(Format format, std::span<std::byte> message) {
   store_value(static_cast<std::uint16_t>(format.group_size), message, 0);
-  store_value(static_cast<std::uint8_t>(format.levels), message, 2);
   return message;
 }
 
@@ -55,8 +51,7 @@ class SparseCompressor final : public Compressor {
 // Estimates Codec::contraction. The largest square among n elements grows with log n; the constants are
 // fitted.
 double gaussian_contraction(Format format) {
-  const auto size = static_cast<double>(format.group_size), levels = static_cast<double>(format.levels);
-  if (format.levels > 1) return 1 - 0.55 / (levels * levels);
+  const auto size = static_cast<double>(format.group_size);
   return 1.8 * std::log1p(0.6 * size) / size;
 }
 
@@ -66,9 +61,7 @@ Format format_within(std::size_t elements, double budget) {
   const auto fits = [&](Format format) {
     return 8 * static_cast<double>(message_bytes(format, elements)) <= budget * static_cast<double>(elements);
   };
-  Format format{1, Format::max_levels};
-  if (budget >= max_bits) return format;
-  while (!fits(format) && format.levels > 1) format.levels /= 2;
+  Format format{1};
   // Bit planes are padded to 8 groups, so fewer groups would only need longer codes.
   while (!fits(format) && format.group_size < Format::max_group_size && format.groups_in(elements) > 8)
     ++format.group_size;
@@ -82,14 +75,14 @@ MessageReader::MessageReader(ByteView bytes, Chunk range)
 
 tacit_sparse_term MessageReader::term(float weight) const {
   void* const blocks = const_cast<std::byte*>(bytes_.data()) + header_bytes;
-  return {range_.offset, range_.size, format_.group_size, format_.levels, weight, blocks};
+  return {range_.offset, range_.size, format_.group_size, weight, blocks};
 }
 
 void MessageReader::validate() const {
   const std::size_t block_bytes = format_.bytes(format_.block_size());
   for (std::size_t at = header_bytes; at < bytes_.size(); at += block_bytes) {
     const auto scale = std::bit_cast<float>(std::uint32_t{load_value<std::uint16_t>(bytes_, at)} << 16);
-    expect_scale("sparse", scale * static_cast<float>(format_.levels));
+    expect_scale("sparse", scale);
   }
 }
 
@@ -104,11 +97,7 @@ std::unique_ptr<Codec> make_sparse(Args& args) {
   const double density =
       args.number("density", 0.01, "Fraction of the elements to send, rounded to one in a whole number",
                   between(0.001, 1));
-  const long bits = args.integer("bits", 2, "Bits per element if the density is 1", between(2, 4));
-  const sparse::Format format{static_cast<std::size_t>(std::lround(1 / density)),
-                              (std::size_t{1} << (bits - 1)) - 1};
-  if (format.group_size > 1 && bits > 2)
-    fail("sparse: bits={} needs density=1; at a lower density, only signs are sent", bits);
+  const sparse::Format format{static_cast<std::size_t>(std::lround(1 / density))};
   auto codec = biased_codec(args, 1);
   codec->make_compressor = [=](const Layout&) { return std::make_unique<sparse::SparseCompressor>(format); };
   codec->message_bytes = [=](const Layout& layout) { return sparse::message_bytes(format, layout.size()); };

@@ -7,9 +7,9 @@ namespace tacit::codec::sparse {
 
 using Format = kernels::SparseFormat;
 
-inline constexpr std::size_t header_bytes = 3;
+inline constexpr std::size_t header_bytes = 2;
 inline constexpr double min_bits = 0.025;  // per element; sparser messages are worse than a longer period
-inline constexpr double max_bits = 4.5;    // per element; this budget selects the most precise format
+inline constexpr double max_bits = 1.75;   // per element; one in two is sent, and more do not help
 // Fitted to whole rounds of a PyTorch script.
 inline constexpr CodecCost encode_cost{.vector_copies = 3.5, .message_copies = 125};
 inline constexpr CodecCost decode_cost{.message_copies = 25};
@@ -20,7 +20,7 @@ inline std::size_t message_bytes(Format format, std::size_t elements) {
 }
 
 // Returns the most precise format within a budget of bits per element. The message exceeds the budget only if
-// none is smaller, or by its header and padding if the budget is at least `max_bits`.
+// none is smaller.
 Format format_within(std::size_t elements, double budget);
 inline std::size_t bytes_within(std::size_t elements, double budget) {
   return message_bytes(format_within(elements, budget), elements);

@@ -17,6 +17,9 @@ constexpr double delay_cost = 1.0 / 40;
 constexpr double compression_cost = 1.0 / 75;
 constexpr int max_fitted_nodes = 16;
 
+// An element then waits about ten steps, which the lead hides. A shorter wait does not lower the loss.
+constexpr double max_bits_per_step = 0.5;
+
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
 constexpr double infinity = std::numeric_limits<double>::infinity();
@@ -131,8 +134,8 @@ RoundPlan RoundPlanner::with_best_bits(RoundPlan plan) const {
   const double slope = round_s(1) / round_s(0) - 1;
   const double optimum =
       2 / (slope + std::sqrt(slope * slope + 8 * slope * model.staleness / model.compression));
-  plan.message.bits =
-      round_down(std::max(smallest_bits(), std::min({max_bits, optimum, fitting_bits(plan)})));
+  const double useful = std::min(max_bits, max_bits_per_step * static_cast<double>(plan.period));
+  plan.message.bits = round_down(std::max(smallest_bits(), std::min({useful, optimum, fitting_bits(plan)})));
   return plan;
 }
 

@@ -1,7 +1,7 @@
 """Measures what `auto` costs a site at 124M parameters. It needs about 16 GB of memory.
 
-rounds  the CPU time of a round
-memory  the extra memory of a site, and the bytes that a round moves within it
+rounds  the CPU time that tacit adds to a step
+memory  the extra memory of a site, and the bytes that a step moves within it
 """
 
 import argparse
@@ -23,30 +23,31 @@ rescale = "adaptive"
 """
 
 
-def run_job(script, sites, ranks, bits, *arguments):
-    """Runs a script with a round in every step, whose messages have `bits` per parameter."""
+def run_job(script, *arguments, sites, bits, ranks=1, period=1, state="device"):
+    """Runs a script with messages of `bits` per parameter."""
     with tempfile.TemporaryDirectory() as directory:
         plan, recipe = Path(directory, "plan.jsonl"), Path(directory, "recipe.toml")
-        plan.write_text(json.dumps({"type": "period", "to": 1, "bits": bits, "overlaps": True}))
+        record = {"type": "period", "to": period, "bits": bits, "overlaps": True}
+        plan.write_text(json.dumps(record))
         recipe.write_text(RECIPE.format(plan))
-        flags = f"--nproc-per-node={ranks}", f"--method={recipe}"
+        flags = f"--nproc-per-node={ranks}", f"--method={recipe}", f"--state-location={state}"
         return launch(sites, LINK, *flags, Path(__file__).with_name(script), *arguments)
 
 
-def measure_round(sites, bits):
+def measure_round(**job):
     with tempfile.NamedTemporaryFile() as lock:
-        return run_job("round_cost.py", sites, 1, bits, lock.name)
+        return run_job("round_cost.py", lock.name, **job)
 
 
-def measure_memory(ranks, parallel, bits):
+def measure_memory(parallel, period=1, state="device", **job):
     """Subtracts the memory of a job with one site, which is ordinary PyTorch."""
     os.environ["MALLOC_MMAP_THRESHOLD_"] = str(1 << 20)  # freed tensors then leave the resident set
-    plain, site = (run_job("memory.py", sites, ranks, bits, parallel) for sites in (1, 2))
+    plain, site = (
+        run_job("memory.py", parallel, period, sites=sites, period=period, state=state, **job)
+        for sites in (1, 2)
+    )
     del os.environ["MALLOC_MMAP_THRESHOLD_"]
-    return site | {
-        key: max(own - other for own, other in zip(site[key], plain[key]))
-        for key in ("training", "saving")
-    }
+    return site | {"peak": max(own - other for own, other in zip(site["peak"], plain["peak"]))}
 
 
 def cached(cache, name, measure, **config):
@@ -60,23 +61,32 @@ def cached(cache, name, measure, **config):
 
 def rounds(cache):
     rows = []
-    for sites, bits in ((4, 0.1), (4, 0.5), (2, 0.1), (2, 0.5)):
-        runs, source = cached(cache, "round_cost", measure_round, sites=sites, bits=bits)
+    for name, config in {
+        "4 sites, 0.1 bits": {"sites": 4, "bits": 0.1},
+        "2 sites, 0.5 bits": {"sites": 2, "bits": 0.5},
+        "The same, two ranks per site": {"sites": 2, "bits": 0.5, "ranks": 2},
+        "The same, a period of 8": {"sites": 2, "bits": 0.5, "period": 8},
+        "The same, state on the host": {"sites": 2, "bits": 0.5, "state": "host"},
+    }.items():
+        runs, source = cached(cache, "round_cost", measure_round, **config)
         copies = (run["round_s"] / run["copy_s"] for run in runs)
-        rows.append([sites, bits, median_and_range(copies, ".1f"), source])
-    print_table(["Sites", "Bits per parameter", "Copies of the model", "Commit"], rows)
+        rows.append([name, median_and_range(copies, ".1f"), source])
+    print_table(["Job", "Copies of the model per step", "Commit"], rows)
 
 
 def memory(cache):
-    keys = ("training", "saving", "messages", "host", "collectives")
     rows = []
-    for ranks, name in ((1, "DDP"), (2, "DDP"), (2, "FSDP2")):
-        config = {"ranks": ranks, "parallel": name.lower().rstrip("2"), "bits": 0.5}
-        runs, source = cached(cache, "memory", measure_memory, **config)
-        sizes = (f"{runs[-1][key] / 1e6:,.0f}" for key in keys)
-        rows.append([f"{ranks}, {name}", *sizes, source])
-    header = ["Ranks", "Training", "Saving", "Messages", "To and from the host", "Collectives"]
-    print_table([*header, "Commit"], rows)
+    for name, config in {
+        "One rank": {"parallel": "ddp"},
+        "Two ranks, DDP": {"parallel": "ddp", "ranks": 2},
+        "Two ranks, FSDP2": {"parallel": "fsdp", "ranks": 2},
+        "One rank, a period of 8": {"parallel": "ddp", "period": 8},
+        "One rank, state on the host": {"parallel": "ddp", "state": "host"},
+    }.items():
+        runs, source = cached(cache, "memory", measure_memory, bits=0.5, **config)
+        sizes = (f"{runs[-1][key] / 1e6:,.0f}" for key in ("peak", "host", "collectives"))
+        rows.append([name, *sizes, source])
+    print_table(["Site", "Memory", "To and from the host", "Collectives", "Commit"], rows)
 
 
 def main():

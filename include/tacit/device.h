@@ -156,6 +156,9 @@ int tacit_set_moment_callback(tacit_session* session, tacit_moment_callback read
 /* Runs TACIT_PASS_SEND on a piece, once the matrices have their own moments. Stores the piece's samples, and
  * returns the squared norm of its change. */
 double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece);
+/* If the piece's model is bitwise equal to its shared model, adds the drift to it and returns 1. Otherwise
+ * leaves it as it was, and returns 0. The piece may have any range, and needs no residual. */
+int tacit_add_drift(const tacit_piece* piece);
 /* Encodes the term's `size` values, and replaces them with the compression error. */
 void tacit_encode_sparse(const tacit_sparse_term* term, float* values);
 /* Adds a term to `sum`, which holds `size` elements of the model from `first` on. */

@@ -80,7 +80,7 @@ def test_a_checkpoint_of_torchrun_resumes_on_two_sites(tmp_path):
 
 
 def next_loss(directory, checkpoint):
-    """Return the loss of a checkpoint of finetune.py on the next batch of the first of two ranks."""
+    """Return the loss of a checkpoint of finetune.py on the next batch of rank 0 of two."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     example = runpy.run_path(EXAMPLES / "finetune.py")

@@ -297,3 +297,14 @@ def test_a_round_of_gpt2_among_four_sites_takes_few_launches_and_waits(dtype, la
     assert 0 < device.counts["launches"] <= 300 - launch.call_count
     assert device.counts["downloads"] == 1
     assert 0 < exchange.counts["launches"] <= 300
+
+
+@pytest.mark.parametrize("edited", [None, 0, 500, 1002])
+def test_the_host_adds_the_drift_only_to_an_unedited_model(edited):
+    shared, drift = torch.randn(1003), torch.randn(1003).bfloat16()
+    model = shared.clone()
+    if edited is not None:
+        model[edited] += 1
+    expected = shared + drift if edited is None else model.clone()
+    assert HostKernels().add_drift(model, shared, drift) == (edited is None)
+    assert torch.equal(model, expected)

@@ -8,7 +8,6 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import launch
-import tacit.torch
 from training import machine
 
 ROWS, STEPS, LR = 41, 60, 1e-5
@@ -44,13 +43,16 @@ def train(is_sharded):
     else:
         model = DistributedDataParallel(DisjointTokens())
     optimizer = torch.optim.Adam(model.parameters(), LR)
-    for _ in range(STEPS):
-        optimizer.zero_grad()
-        model(machine()).backward()
-        optimizer.step()
-    with tacit.torch.averaged_model():
-        matrices = (one.full_tensor() if is_sharded else one for one in model.parameters())
-        return [((one.mean(1) - 1) / LR).tolist() for one in matrices]
+
+    def rows_after(steps):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(machine()).backward()
+            optimizer.step()
+        return [(one.full_tensor() if is_sharded else one).mean(1) for one in model.parameters()]
+
+    starts = rows_after(2 * ROWS // 8 + 2)  # a round carries the moments of eight rows
+    return [((end - start) / LR).tolist() for start, end in zip(starts, rows_after(STEPS))]
 
 
 @pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.fsdp)])

@@ -158,6 +158,7 @@ def _load() -> ctypes.CDLL:
         "encode_sparse": (pointer,),
         "decode_sparse": (size, size, pointer),
         "send_piece": (pointer,),
+        "add_drift": (),
         "set_job": (pointer, pointer, size),
         "job_describe": (),
         "job_connect": (integer, text),

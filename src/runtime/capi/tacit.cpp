@@ -255,6 +255,10 @@ double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece) {
   return tacit::kernels::send_piece(*pass, *piece);
 }
 
+int tacit_add_drift(const tacit_piece* piece) {
+  return tacit::kernels::add_drift(*piece) ? 1 : 0;
+}
+
 void tacit_encode_sparse(const tacit_sparse_term* term, float* values) {
   tacit::kernels::encode_blocks(*term, term->first, {values, term->size});
 }

@@ -89,6 +89,22 @@ void PullModel(tacit_piece tile, float keep) {
   });
 }
 
+// Stops at the first element that differs from the shared model, and returns its index.
+std::size_t AddDrift(tacit_piece piece) {
+  std::size_t done = 0;
+  const auto advance = [&](auto d) HWY_ATTR {
+    const hn::RebindToUnsigned<decltype(d)> du;
+    for (; done + hn::Lanes(d) <= piece.size; done += hn::Lanes(d)) {
+      const auto model = hn::BitCast(du, hn::LoadU(d, piece.model + done));
+      if (!hn::AllTrue(du, hn::Eq(model, hn::BitCast(du, hn::LoadU(d, piece.shared + done))))) return;
+      hn::StoreU(load_start(d, piece, done), d, piece.model + done);
+    }
+  };
+  advance(hn::ScalableTag<float>());
+  advance(hn::CappedTag<float, 1>());
+  return done;
+}
+
 }  // namespace tacit::kernels::HWY_NAMESPACE
 HWY_AFTER_NAMESPACE();
 
@@ -98,6 +114,7 @@ namespace tacit::kernels {
 HWY_EXPORT(TakeChange);
 HWY_EXPORT(RestoreModel);
 HWY_EXPORT(PullModel);
+HWY_EXPORT(AddDrift);
 
 namespace {
 
@@ -183,6 +200,12 @@ void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared) {
   };
   for_each_weight_decay(pass, first, shared.size, shrink);
   add_terms({pass.mean, pass.mean_count}, first, shared);
+}
+
+bool add_drift(const tacit_piece& piece) {
+  const std::size_t done = HWY_DYNAMIC_DISPATCH(AddDrift)(piece);
+  if (done < piece.size) std::copy_n(piece.shared, done, piece.model);
+  return done == piece.size;
 }
 
 double send_piece(const tacit_pass& pass, const tacit_piece& piece) {

@@ -12,4 +12,7 @@ double send_piece(const tacit_pass& pass, const tacit_piece& piece);
 // Applies a pass's weight decay and mean to the elements of the shared model from `first` on.
 void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared);
 
+// See tacit_add_drift.
+bool add_drift(const tacit_piece& piece);
+
 }  // namespace tacit::kernels

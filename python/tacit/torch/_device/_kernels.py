@@ -10,7 +10,8 @@ import bisect
 import ctypes
 import functools
 import os
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -23,10 +24,6 @@ from .._replica._flat import PIECE, overlap, part
 from ._terms import GROUPS, SCALE_BYTES, Format, Term, ceil_div
 from ._update import Piece, Update, WeightDecays
 
-_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
-    ("memcmp", ctypes.CDLL(None))
-)
-
 
 class TensorKernels:
     """The implementation for any device.
@@ -36,6 +33,7 @@ class TensorKernels:
 
     name = "tensor operations"
     piece = PIECE  # the best number of elements per call
+    large_tensor = sys.maxsize  # from this size on, more calls cost less than copying into a piece
 
     def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:
         """Return a function that runs `TACIT_PASS_SEND` on a piece.
@@ -68,10 +66,9 @@ class TensorKernels:
                 self.add(term, span, total)
         return total
 
-    def are_equal(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[bool]:
-        """Compare pairs of vectors. Waits for the device once."""
-        results = [(one == other).all() for one, other in pairs]
-        return iter(torch.stack(results).tolist() if results else ())
+    def add_drift(self, model: torch.Tensor, shared: torch.Tensor, drift: torch.Tensor) -> bool:
+        """Do as `tacit_add_drift` does. A device declines, because the host would wait for it."""
+        return False
 
     def prepare_decays(self, decays: WeightDecays, device: torch.device) -> Any:
         """Return the weight decays in the form that the next two methods take."""
@@ -157,6 +154,7 @@ class TensorKernels:
 class HostKernels(TensorKernels):
     name = "C++"
     piece = 1 << 19  # stays in the cache
+    large_tensor = 1 << 16
 
     def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:
         matrices = (_callbacks.Rows * len(update.matrices))(
@@ -190,10 +188,10 @@ class HostKernels(TensorKernels):
 
         return send
 
-    def are_equal(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[bool]:
-        """Compare each pair on demand, so that the caller finds it in the cache."""
-        for one, other in pairs:
-            yield _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes) == 0
+    def add_drift(self, model: torch.Tensor, shared: torch.Tensor, drift: torch.Tensor) -> bool:
+        addresses = model.data_ptr(), shared.data_ptr(), None, drift.data_ptr()
+        piece = _callbacks.Piece(0, len(model), *addresses)
+        return bool(library.tacit_add_drift(ctypes.byref(piece)))
 
     def encode(self, term: Term, values: torch.Tensor) -> None:
         library.tacit_encode_sparse(ctypes.byref(term.native()), values.data_ptr())

@@ -184,6 +184,17 @@ class FlatView:
         """The range of each tensor."""
         return [range(*ends) for ends in itertools.pairwise(self._offsets)]
 
+    def pieces(self, span: range, size: int, large_tensor: int, block: int = 1) -> list[range]:
+        """Cut a range into pieces of whole blocks. Most of those in large tensors have an alias."""
+        cuts = {0, len(span)}
+        for shard in self._overlapping(span):
+            if len(shard.span) >= large_tensor:
+                common = overlap(span, shard.span)
+                for end in common.start - span.start, common.stop - span.start:
+                    cuts |= {end - end % block, end + -end % block}
+        parts = (span[low:high] for low, high in itertools.pairwise(sorted(cuts)))
+        return [piece for one in parts for piece in pieces(one, size - size % block)]
+
     def over(self, vector: torch.Tensor, mirror: "FlatView | None" = None) -> "FlatView":
         """Return a view with this one's layout, whose local elements are those of a vector.
 

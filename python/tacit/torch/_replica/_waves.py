@@ -1,12 +1,13 @@
 """Gives each rank its pieces of a `FlatView`, with few collectives and bounded temporaries."""
 
 import itertools
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
-from ._flat import FlatView, Segment, concatenate, part, pieces
+from ._flat import FlatView, Segment, concatenate, part
 from ._ranks import Ranks
 
 _MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
@@ -73,12 +74,17 @@ class Wave:
 
 
 def plan_waves(
-    model: FlatView, ranks: Ranks, segments: Iterable[Segment], max_piece: int, block_size: int
+    model: FlatView,
+    ranks: Ranks,
+    segments: Iterable[Segment],
+    max_piece: int,
+    block_size: int,
+    large_tensor: int = sys.maxsize,
 ) -> list[Wave]:
     """Cut segments into pieces of whole blocks, and group them. Does not communicate."""
     splits: list[list[_Split]] = [[] for _ in range(ranks.size)]
     for owned, owner in segments:
-        for span in pieces(owned, max_piece - max_piece % block_size):
+        for span in model.pieces(owned, max_piece, large_tensor, block_size):
             splits[owner].append(_Split.of(span, model.exclusive_part(span, owner)))
     limit = max(max_piece, len(model.span) // ranks.size // _MAX_WAVES)
     batches = (_batches(own, limit) for own in splits)

@@ -8,7 +8,7 @@ import torch
 
 from .._device._kernels import TensorKernels
 from .._replica._checksums import add_model_checksum
-from .._replica._flat import FlatView, part, pieces
+from .._replica._flat import FlatView, part
 
 _ROUNDING = 1e-2  # of the length of an edit that has been undone
 
@@ -55,7 +55,7 @@ class LocalState:
         self._device = device
         self._kernels = kernels
         self._span = model.local.span
-        self._pieces = pieces(self._span, kernels.piece)
+        self._pieces = model.local.pieces(self._span, kernels.piece, kernels.large_tensor)
         self._progress: torch.Tensor | None = None
         self._edits: dict[range, torch.Tensor] = {}  # replacements for pieces of `shared`
         with self.computing():
@@ -173,8 +173,9 @@ class LocalState:
         earlier_norm = self.edit_norm
         self._clear_edits()
         squares = []
-        pairs = (self._compared(tensors, span) for span in self._pieces)
-        for span, is_equal in zip(self._pieces, self._kernels.are_equal(pairs)):
+        spans = [span for span in self._pieces if not self._add_drift(tensors, span)]
+        matches = [torch.eq(*self._compared(tensors, span)).all() for span in spans]
+        for span, is_equal in zip(spans, torch.stack(matches).tolist() if spans else ()):
             if not is_equal:
                 squares.append(self._take_edit(tensors, span))
             self._write_own(tensors, span)
@@ -189,6 +190,14 @@ class LocalState:
             return
         for span in self._pieces:
             self._write_own(tensors, span)
+
+    def _add_drift(self, tensors: FlatView, span: range) -> bool:
+        """Try to write a piece's own weights in the pass that finds it unedited."""
+        if self._progress is not None or tensors.device != self._device:
+            return False
+        model = tensors.alias(span)
+        state = self._part(self.shared, span), self._part(self.drift, span)
+        return model is not None and self._kernels.add_drift(model, *state)
 
     def _clear_edits(self) -> None:
         self._edits = {}

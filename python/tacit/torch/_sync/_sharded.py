@@ -325,7 +325,8 @@ class ShardedState:
         plan = self._plans.get(bool(message))
         if plan is None or plan.inputs != inputs:
             segments = (one for span in spans for one in self._ownership.segments(span))
-            plan = _Plan(inputs, plan_waves(model, self._ranks, segments, self._piece, block_size))
+            sizes = self._piece, block_size, self._kernels.large_tensor
+            plan = _Plan(inputs, plan_waves(model, self._ranks, segments, *sizes))
             self._plans[bool(message)] = plan
         return plan.waves
 

@@ -153,7 +153,7 @@ class TensorKernels:
 
 class HostKernels(TensorKernels):
     name = "C++"
-    piece = 1 << 19  # stays in the cache
+    piece = 1 << 20  # stays in the cache
     large_tensor = 1 << 16
 
     def sender(self, update: Update, results: torch.Tensor) -> Callable[[Piece], None]:

@@ -206,7 +206,9 @@ def count_collectives_of_llama_7b(group_sizes):
     ranks = mock.Mock(rank=0, size=8, members=range(8), gather=lambda one: [one], move=count)
     torch.autocast = _sharded._staging.copy = mock.MagicMock()
     torch.Tensor.cpu = lambda tensor: tensor
-    _sharded.kernels_for = lambda _: mock.Mock(piece=1 << 24)
+    _sharded.kernels_for = lambda _: mock.Mock(
+        piece=1 << 24, large_tensor=TensorKernels.large_tensor
+    )
     model = FlatView(tensors, ranks)
     model._staging = model.device
     state = _sharded.ShardedState(model, ranks, on_device=True, row_moments=None)

@@ -217,6 +217,7 @@ def count_collectives_of_llama_7b(group_sizes):
         data = torch.empty(layout.bytes(len(model.span)), dtype=torch.uint8, device="meta")
         term = Term(model.span, 1, layout, data)
         sizes.clear()
+        state.local.holding = _sharded.Holding.OWN  # as after a forward pass
         state.run(PassKind.SEND, Update([term], 4 * [term], 1, 1, 0, 0, 0, [], range(0)), model)
         rounds.append((sizes.copy(), 2 * 4 * len(data) + 0.02 * 4 * len(model.span)))
     return rounds

@@ -4,7 +4,7 @@ import bisect
 import copy
 import functools
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -229,33 +229,6 @@ class FlatView:
             return span[:0]
         return overlap(span, self.exclusive[index].span)
 
-    def gather(self, spans: list[range], owner: int) -> torch.Tensor | None:
-        """Return the concatenated ranges on the rank `owner`, and None on the others. Collective.
-
-        The result may be an alias, as with `read`.
-        """
-        is_owner = self._rank == owner
-        if not self.is_sharded:
-            return concatenate(list(map(self.read, spans))) if is_owner else None
-        # The sum then keeps the sign of a zero. Gloo cannot reduce bfloat16.
-        values = self._buffer_for(spans, torch.float32).fill_(-0.0)
-        for span, target in zip(spans, values.split_with_sizes(list(map(len, spans)))):
-            for shard in self._overlapping(span):
-                if shard.is_first_copy if shard.is_distributed else is_owner:
-                    shard.copy(span, target, stores=False)
-        dist.reduce(values, self._members[owner], group=self._group)
-        return values.to(self.dtype) if is_owner else None
-
-    def scatter(self, spans: list[range], owner: int, values: torch.Tensor | None) -> None:
-        """Invert `gather`. Collective."""
-        if values is None:
-            values = self._buffer_for(spans, self.dtype)
-        if len(self._members) > 1:
-            values = values.to(self._staging)
-            dist.broadcast(values, self._members[owner], self._group)
-        for span, source in zip(spans, values.split_with_sizes(list(map(len, spans)))):
-            self.write(span, source)
-
     def alias(self, span: range) -> torch.Tensor | None:
         """Return the memory of elements that lie in one tensor of the view's type, or else None."""
         shards = list(self._overlapping(span))
@@ -302,9 +275,6 @@ class FlatView:
                 narrow.copy_(narrow.to(dtype))
         return values
 
-    def _buffer_for(self, spans: list[range], dtype: torch.dtype) -> torch.Tensor:
-        return torch.empty(sum(map(len, spans)), dtype=dtype, device=self._staging)
-
     def _slices_of(self, span: range) -> _Slices | None:
         """Return the elements of several tensors, if one operation can copy them all."""
         if span in self._slices:
@@ -329,3 +299,46 @@ class FlatView:
                 self._offsets, span.stop
             )
         ]
+
+
+def gather(views: Sequence[FlatView], spans: list[range], owner: int) -> list[torch.Tensor] | None:
+    """Return each view's concatenated ranges on the rank `owner`, and None on the others.
+
+    The views must have one layout. They share one collective, on the first view's device. A result
+    may be an alias, as with `read`.
+    """
+    first = views[0]
+    is_owner = first._rank == owner
+    if not first.is_sharded:
+        return [concatenate(list(map(view.read, spans))) for view in views] if is_owner else None
+    sizes = list(map(len, spans))
+    # The sum then keeps the sign of a zero. Gloo cannot reduce bfloat16.
+    rows = torch.full((len(views), sum(sizes)), -0.0, dtype=torch.float32, device=first._staging)
+    for view, row in zip(views, rows):
+        for span, target in zip(spans, row.split_with_sizes(sizes)):
+            for shard in view._overlapping(span):
+                if shard.is_first_copy if shard.is_distributed else is_owner:
+                    shard.copy(span, target, stores=False)
+    dist.reduce(rows, first._members[owner], group=first._group)
+    return [row.to(view.dtype) for view, row in zip(views, rows)] if is_owner else None
+
+
+def scatter(
+    views: Sequence[FlatView], spans: list[range], owner: int, rows: Sequence[torch.Tensor] | None
+) -> None:
+    """Invert `gather`. For alignment, views with larger elements must come first."""
+    first = views[0]
+    sizes = list(map(len, spans))
+    if len(first._members) > 1:
+        byte_counts = [view.dtype.itemsize * sum(sizes) for view in views]
+        if rows is None:
+            packed = torch.empty(sum(byte_counts), dtype=torch.uint8, device=first._staging)
+        else:
+            packed = concatenate([row.to(first._staging).view(torch.uint8) for row in rows])
+        dist.broadcast(packed, first._members[owner], first._group)
+        parts = packed.split_with_sizes(byte_counts)
+        rows = [one.view(view.dtype) for view, one in zip(views, parts)]
+    assert rows is not None
+    for view, row in zip(views, rows):
+        for span, source in zip(spans, row.split_with_sizes(sizes)):
+            view.write(span, source)

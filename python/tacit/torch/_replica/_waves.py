@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from ._flat import FlatView, Segment, concatenate, part
+from ._flat import FlatView, Segment, concatenate, gather, part, scatter
 from ._ranks import Ranks
 
 _MAX_WAVES = 64  # roughly, even if the ranks must exchange the whole model
@@ -42,20 +42,21 @@ class Wave:
         self._remote = {owner: spans for owner, spans in enumerate(remote) if spans}
         self.spans = [split.span for split in self._own]
 
-    def read(self, model: FlatView, device: torch.device) -> Iterator[torch.Tensor]:
-        """Exchange the remote elements, and return this rank's pieces, to be read lazily."""
-        received: dict[range, torch.Tensor] = {}
+    def read(self, views: Sequence[FlatView], device: torch.device) -> Iterator[list[torch.Tensor]]:
+        """Exchange the remote elements, and return this rank's pieces of each view, lazily."""
+        received: list[dict[range, torch.Tensor]] = [{} for _ in views]
         for owner, spans in self._remote.items():
-            if (values := model.gather(spans, owner)) is not None:
-                received = dict(zip(spans, values.split_with_sizes(list(map(len, spans)))))
+            if (rows := gather(views, spans, owner)) is not None:
+                sizes = list(map(len, spans))
+                received = [dict(zip(spans, row.split_with_sizes(sizes))) for row in rows]
 
-        def read(split: _Split) -> torch.Tensor:
-            parts = {span.start: received[span] for span in split.remote}
+        def read(split: _Split, view: FlatView, remote: dict[range, torch.Tensor]) -> torch.Tensor:
+            parts = {span.start: remote[span] for span in split.remote}
             if split.local:
-                parts[split.local.start] = model.read(split.local)
+                parts[split.local.start] = view.read(split.local)
             return concatenate([parts[start].to(device) for start in sorted(parts)])
 
-        return map(read, self._own)
+        return ([read(split, *pair) for pair in zip(views, received)] for split in self._own)
 
     def write(self, views: Sequence[FlatView], results: Iterable[Sequence[torch.Tensor]]) -> None:
         """Store each of this rank's pieces in several views, and exchange the remote elements."""
@@ -68,9 +69,9 @@ class Wave:
                 view.write(split.local, part(values, split.span, split.local))
                 # A slice would keep the whole piece alive.
                 unsent += (part(values, split.span, span).clone() for span in split.remote)
-        for view, unsent in zip(views, remote):
-            for owner, spans in self._remote.items():
-                view.scatter(spans, owner, concatenate(unsent) if owner == self._rank else None)
+        for owner, spans in self._remote.items():
+            rows = list(map(concatenate, remote)) if owner == self._rank else None
+            scatter(views, spans, owner, rows)
 
 
 def plan_waves(

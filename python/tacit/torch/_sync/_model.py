@@ -21,7 +21,7 @@ from .._device._update import Update
 from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._decay import WeightDecay
-from .._replica._flat import FlatView, part, pieces
+from .._replica._flat import FlatView, gather, part, pieces, scatter
 from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Replica, Tensors
 from ._local import Holding
@@ -314,15 +314,15 @@ def _declare(session: Session, role: Role, tensors: Tensors, is_rounded: bool = 
 def _gather(view: FlatView, whole: range, vector: torch.Tensor | None) -> None:
     """Copy a range of tensors to a vector in the host memory of rank 0."""
     for span in pieces(whole):
-        values = view.gather([span], 0)
-        if values is not None and vector is not None:
-            _staging.copy(part(vector, whole, span), values)
+        rows = gather([view], [span], 0)
+        if rows is not None and vector is not None:
+            _staging.copy(part(vector, whole, span), rows[0])
 
 
 def _scatter(vector: torch.Tensor | None, whole: range, view: FlatView) -> None:
     """Invert `_gather`."""
     for span in pieces(whole):
-        view.scatter([span], 0, None if vector is None else part(vector, whole, span))
+        scatter([view], [span], 0, None if vector is None else [part(vector, whole, span)])
 
 
 def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:

@@ -299,7 +299,7 @@ class ShardedState:
         shared = model.over(self.local.shared, mirror=model if shows_shared else None)
         drift = model.over(self.local.drift)
 
-        def update(span: range, *vectors: torch.Tensor) -> Sequence[torch.Tensor]:
+        def update(span: range, vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             piece = Piece(span, vectors[-1], vectors[0], self._part(span), vectors[1])
             function(piece)
             return piece.shared, piece.drift
@@ -307,15 +307,16 @@ class ShardedState:
         self.local.holding = Holding.NOTHING
         views = [shared, drift, model] if takes_model else [shared, drift]
         for wave in self._waves(model, message):
-            inputs = [wave.read(view, self._device) for view in views]
-            wave.write([shared, drift], map(update, wave.spans, *inputs))
+            inputs = wave.read(views, self._device)
+            wave.write([shared, drift], map(update, wave.spans, inputs))
         if shows_shared:
             self.local.holding = Holding.SHARED
 
     def _read_owned(self, view: FlatView, span: range) -> Iterator[tuple[range, torch.Tensor]]:
         """Yield this rank's pieces of a range."""
         for wave in plan_waves(view, self._ranks, self._ownership.segments(span), self._piece, 1):
-            yield from zip(wave.spans, wave.read(view, self._device))
+            for piece, (values,) in zip(wave.spans, wave.read([view], self._device)):
+                yield piece, values
 
     def _waves(self, model: FlatView, message: list[Term]) -> list[Wave]:
         """Return the waves of a pass. They are reused, because planning visits every shard."""

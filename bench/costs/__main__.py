@@ -64,9 +64,9 @@ def rounds(cache):
     for name, config in {
         "4 sites, 0.1 bits": {"sites": 4, "bits": 0.1},
         "2 sites, 0.5 bits": {"sites": 2, "bits": 0.5},
-        "The same, two ranks per site": {"sites": 2, "bits": 0.5, "ranks": 2},
-        "The same, a period of 8": {"sites": 2, "bits": 0.5, "period": 8},
-        "The same, state on the host": {"sites": 2, "bits": 0.5, "state": "host"},
+        "2 sites, 0.5 bits, two ranks per site": {"sites": 2, "bits": 0.5, "ranks": 2},
+        "2 sites, 0.5 bits, a period of 8": {"sites": 2, "bits": 0.5, "period": 8},
+        "2 sites, 0.5 bits, state on the host": {"sites": 2, "bits": 0.5, "state": "host"},
     }.items():
         runs, source = cached(cache, "round_cost", measure_round, **config)
         copies = (run["round_s"] / run["copy_s"] for run in runs)

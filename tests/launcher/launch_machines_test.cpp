@@ -102,9 +102,13 @@ TEST(LaunchMachines, DoNotRestartOnceOneHasFinished) {
 
 TEST(LaunchMachines, RestartOnceAllElasticRanksAreLost) {
   const std::string script =
-      "echo start $TORCHELASTIC_RESTART_COUNT; exit $((1 - TORCHELASTIC_RESTART_COUNT))";
+      "echo start $TORCHELASTIC_RESTART_COUNT; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || { " + sleeps + "; }";
   First first({"--nnodes", "2", "--min-ranks", "1", "--max-restarts", "1"}, script);
   LauncherProcess other({}, script, first.invitation());
+  // In the opposite order, the other machine would rejoin a job that still runs.
+  kill(first.pids(1).at(0), SIGTERM);
+  ASSERT_TRUE(first.has_written("rank 0 (")) << first.err();
+  kill(other.pids(1).at(0), SIGTERM);
   for (LauncherProcess* machine : std::vector<LauncherProcess*>{&first, &other}) {
     EXPECT_EQ(machine->code(), 0) << machine->err();
     EXPECT_THAT(machine->lines_after("start "), ElementsAre("0", "1"));

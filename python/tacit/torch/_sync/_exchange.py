@@ -115,11 +115,11 @@ class _Watch:
         self._sampler = sampler
         self._warns = warns
         self._samples: torch.Tensor | None = None
-        self._norms: list[float] = []
+        self._sums: list[float] = []
 
     def reset(self) -> None:
         self._samples = self._sampler.weights().cpu()
-        self._norms = self._measure()
+        self._sums = self._measure()
 
     def sees_overwrite(self) -> bool:
         """Return whether most weights have changed. Warn if only some have."""
@@ -129,9 +129,9 @@ class _Watch:
             return False
         if (now.cpu() != before).sum() > _DENSE * len(before):
             return True
-        if self._measure() != self._norms:
+        if self._measure() != self._sums:
             self._warns = False
-            self._norms = []
+            self._sums = []
             warn(
                 "the script changes some weights between steps. With the state of `auto` in host "
                 "memory, that counts as an update, so a mask or a clamp holds only approximately. "
@@ -143,5 +143,5 @@ class _Watch:
         if not self._warns:
             return []
         tensors = (_shards.local(one).detach() for one in self._parameters)
-        norms = [one.abs().sum(dtype=torch.float32) for one in tensors]
-        return list(torch.stack([one.to(norms[0].device) for one in norms]).tolist())
+        sums = [one.sum(dtype=torch.float32) for one in tensors]
+        return list(torch.stack([one.to(sums[0].device) for one in sums]).tolist())

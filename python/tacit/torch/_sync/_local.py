@@ -78,9 +78,10 @@ class LocalState:
         """Write the shared model to the tensors."""
         if self.holding == Holding.SHARED:
             return
-        self.put_away(model)
         with self.computing():
             for span in self._pieces:
+                if self.holding == Holding.OWN:
+                    self._take_progress(model.local, span)
                 model.local.write(span, self._edited(span))
         self.holding = Holding.SHARED
 
@@ -102,11 +103,8 @@ class LocalState:
         if self.holding != Holding.OWN:
             return
         with self.computing():
-            progress = torch.zeros_like(self.shared) if self._progress is None else self._progress
             for span in self._pieces:
-                actual, expected = self._compared_with_own(model.local, span)
-                self._part(progress, span).add_(expected.sub_(actual), alpha=-1)
-        self._progress = progress
+                self._take_progress(model.local, span)
         self.holding = Holding.NOTHING
 
     def find_overwrites(self, model: FlatView) -> None:
@@ -193,11 +191,26 @@ class LocalState:
 
     def _add_drift(self, tensors: FlatView, span: range) -> bool:
         """Try to write a piece's own weights in the pass that finds it unedited."""
-        if self._progress is not None or tensors.device != self._device:
-            return False
-        model = tensors.alias(span)
+        model = tensors.alias(span) if tensors.device == self._device else None
         state = self._part(self.shared, span), self._part(self.drift, span)
-        return model is not None and self._kernels.add_drift(model, *state)
+        if model is None or not self._kernels.add_drift(model, *state):
+            return False
+        if self._progress is not None:
+            model.add_(self._part(self._progress, span))
+        return True
+
+    def _take_progress(self, tensors: FlatView, span: range) -> None:
+        """Store the progress in a piece of the own weights."""
+        if self._progress is None:
+            self._progress = torch.zeros_like(self.shared)
+        progress = self._part(self._progress, span)
+        if self._edits:  # they may hide the earlier progress, until the script undoes them
+            actual, expected = self._compared_with_own(tensors, span)
+            progress.sub_(expected.sub_(actual))
+        else:
+            start = progress.copy_(self._part(self.drift, span)).add_(self._part(self.shared, span))
+            self.written.local.round(span, start)
+            torch.sub(tensors.read(span).to(self._device), start, out=progress)
 
     def _clear_edits(self) -> None:
         self._edits = {}

@@ -16,8 +16,7 @@ class Summary:
         self._first_step = 0.0, 0.0  # the time and the waits, at its end
         self._last_step = self._first_step
 
-    def count_step(self) -> None:
-        self._usage.step += 1
+    def after_step(self) -> None:
         self._last_step = time.monotonic(), self._collectives.waited_s
         if self._usage.step == 1:
             self._first_step = self._last_step

@@ -207,7 +207,8 @@ class Training:
                     buffers.after_step()
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
-                self._summary.count_step()
+                self.usage.step += 1
+                self._summary.after_step()
 
     def synchronizes(self, optimizer: Optimizer) -> bool:
         return bool(self._parts_of(optimized_parameters(optimizer)))

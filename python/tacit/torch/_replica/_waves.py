@@ -1,7 +1,6 @@
 """Gives each rank its pieces of a `FlatView`, with few collectives and bounded temporaries."""
 
 import itertools
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -80,7 +79,7 @@ def plan_waves(
     segments: Iterable[Segment],
     max_piece: int,
     block_size: int,
-    large_tensor: int = sys.maxsize,
+    large_tensor: int,
 ) -> list[Wave]:
     """Cut segments into pieces of whole blocks, and group them. Does not communicate."""
     splits: list[list[_Split]] = [[] for _ in range(ranks.size)]

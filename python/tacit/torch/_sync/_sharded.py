@@ -314,7 +314,8 @@ class ShardedState:
 
     def _read_owned(self, view: FlatView, span: range) -> Iterator[tuple[range, torch.Tensor]]:
         """Yield this rank's pieces of a range."""
-        for wave in plan_waves(view, self._ranks, self._ownership.segments(span), self._piece, 1):
+        sizes = self._piece, 1, self._kernels.large_tensor
+        for wave in plan_waves(view, self._ranks, self._ownership.segments(span), *sizes):
             for piece, (values,) in zip(wave.spans, wave.read([view], self._device)):
                 yield piece, values
 

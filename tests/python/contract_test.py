@@ -440,6 +440,71 @@ def test_an_edit_in_each_step_applies_exactly():
     assert launch.run(decay_in_a_hook, flags=sparse()) == [[1 / 32], [1 / 32]]
 
 
+def train_constrained():
+    """Return whether any forward pass has violated a clamp or a mask, and a checksum."""
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    clamped, masked = model.module[2].weight, model.module[0].weight
+    excess = []
+    bound = 1.01 * float(clamped.detach().abs().max())  # the own weights reach it first
+
+    def observe(*_):
+        excess.append((clamped.abs().max().item() > bound * 1.000001, bool(masked[:, 0].any())))
+
+    for step in range(60):
+        train(model, optimizer, [step])
+        with torch.no_grad():
+            clamped.clamp_(-bound, bound)
+        masked.data[:, 0] = 0
+        if step == 0:
+            model.module[0].register_forward_hook(observe)
+    return [any(column) for column in zip(*excess)], checksum_of(model.parameters())
+
+
+@pytest.mark.parametrize("period", [1, 4])
+def test_the_forward_pass_keeps_the_scripts_clamps_and_masks(period):
+    flags = {"method": launch.planned({"bits": 0.3, "to": period})}
+    first, *others = launch.run(train_constrained, (2, 1), flags)
+    assert first[0] == [False, False] and others == [first, first]
+
+
+def move_a_scalar(is_clamped):
+    model = DistributedDataParallel(Weights(torch.zeros(1), torch.zeros(1000)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.125)
+    for _ in range(24):
+        take_step(model, optimizer, torch.ones(1), torch.ones(1000))
+        if is_clamped:
+            model.module.tensors[0].detach().clamp_(max=1)
+    return values_of(model)
+
+
+def move_scalars():
+    return move_a_scalar(False), move_a_scalar(True)
+
+
+def test_a_round_receives_what_the_limits_have_withheld():
+    (plain, clamped), _ = launch.run(move_scalars, flags={"method": PERIODIC})
+    assert plain[0] < 0 and clamped == pytest.approx(plain, abs=1e-4)
+
+
+def clamp_with_the_state_on_the_host():
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    bounds = [float(weights.detach().abs().max()) for weights in model.parameters()]
+    for step in range(45):
+        train(model, optimizer, [step])
+        for weights, bound in zip(model.parameters(), bounds):
+            weights.data.clamp_(-bound, bound)
+    return checksum_of(model.parameters())
+
+
+def test_a_clamp_becomes_exact_with_the_state_on_the_host():
+    options = {"machines": (2, 1), "flags": sparse(), "state_location": "host"}
+    ranks = launch.attempt(clamp_with_the_state_on_the_host, **options)
+    assert len(set(launch.results_of(ranks))) == 1
+    assert ["will become exact" in message for message in ranks[0]["warnings"]] == [True]
+
+
 def edit_one_site(steps):
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
@@ -541,6 +606,24 @@ def test_a_loss_over_gathered_features_gets_equal_weights():
 def test_a_method_with_own_weights_refuses_gathered_features():
     for one in launch.attempt(gather_features, flags={"method": "local"}, first_step=0):
         assert "features from other sites (all_gather at contract_test.py" in one["error"]
+
+
+def train_with_a_momentum_encoder():
+    module = wide_model()
+    module.teacher = nn.Parameter(module[0].weight.detach().clone(), requires_grad=False)
+
+    def update_teacher(layer, _):
+        module.teacher.data.lerp_(layer.weight.data, 0.1)
+
+    module[0].register_forward_pre_hook(update_teacher)
+    model = DistributedDataParallel(module)
+    train(model, adam(model.parameters()), range(10))
+    return checksum_of(model.parameters())
+
+
+def test_a_momentum_encoder_in_the_forward_pass_stays_equal():
+    assert len(set(launch.run(train_with_a_momentum_encoder, (2, 1), sparse()))) == 1
+    launch.run(train_with_a_momentum_encoder, flags={"method": "local"})
 
 
 class Anchored(torch.optim.Optimizer):

@@ -23,9 +23,13 @@ class StartChecks:
     Attributes:
         argument_differences: By rank, a possible cause if it resumes differently than rank 0.
         has_loaded: Whether the script has called a model's `load_state_dict`.
+        has_shared_model: Whether the job's method has one.
     """
 
     def __init__(self, collectives: Collectives) -> None:
+        settings = collectives.network.settings
+        self._method = method_flags(settings.method, settings.steps_per_epoch)
+        self.has_shared_model = MethodFlag.LOOKAHEAD in self._method
         self.argument_differences: dict[int, str] = {}
         self.has_loaded = False
         self._collectives = collectives
@@ -80,17 +84,17 @@ class StartChecks:
                 f"{_SHARE_HINT}"
             )
 
-    def explain_method(self, gather: str, is_first: bool) -> None:
+    def explain_method(self, gather: str, needs_equal_weights: bool, is_first: bool) -> None:
         """Raise ConfigError if the method does not suit the loss, or say how it treats weights.
 
         `gather` describes the call that gathers features, if there is one.
         """
         network = self._collectives.network
-        method = method_flags(network.settings.method, network.settings.steps_per_epoch)
-        cause = (
-            f"the loss seems to use features from other sites ({gather}), "
-            "so all sites need the same weights in each forward pass"
-        )
+        method = self._method
+        reason = "the forward pass changes frozen parameters, as for a momentum encoder"
+        if gather:
+            reason = f"the loss seems to use features from other sites ({gather})"
+        cause = f"{reason}, so all sites need the same weights in each forward pass"
         if gather and MethodFlag.EQUAL_WEIGHTS not in method:
             raise ConfigError(
                 f"{cause}. With this method, they differ, and the model would learn to recognize "
@@ -99,7 +103,7 @@ class StartChecks:
             )
         if network.rank != 0:
             return
-        if gather and MethodFlag.LOOKAHEAD in method:
+        if needs_equal_weights and self.has_shared_model:
             inform(f"{cause}. Each step will wait for its round")
         if is_first and not method & (MethodFlag.LOOKAHEAD | MethodFlag.EQUAL_WEIGHTS):
             inform(

@@ -155,13 +155,13 @@ class Training:
             raise ConfigError("the script must not train within averaged_model()")
         computed = {key for model in models for key in model.parameters}
         reduced = {key for model in models if model.is_reduced for key in model.parameters}
-        gathered = {key for model in models if model.features for key in model.parameters}
+        equal = {key for one in models if self._needs_equal_weights(one) for key in one.parameters}
         self._close(
             [
                 part
                 for part in self._parts
                 if part.ids & reduced
-                and (part.was_replaced() or (part.ids & gathered and not part.has_equal_weights))
+                and (part.was_replaced() or (part.ids & equal and not part.has_equal_weights))
             ]
         )
         for reference in reversed(self._optimizers):  # the newest one is most likely in use
@@ -336,10 +336,8 @@ class Training:
             replica.masters.copy_to_parameters()
             if not self.usage.step:
                 self.checks.warn_of_loads()
-        own = next((str(model.features) for model in models.values() if model.features), "")
-        gather = max(self.collectives.gather("the first step of an optimizer", own))
-        self.checks.explain_method(gather, is_first=not (self._parts or self.usage.step))
-        circumstances = Circumstances(step_s, bool(gather), optimizer in self._own_steps)
+        needs_equal_weights = self._agree_on_equal_weights(list(models.values()))
+        circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
         for module, model in models.items():
@@ -349,6 +347,21 @@ class Training:
         self.usage.parameters = sum(
             p.numel() for part in self._parts for p in part.replica.parameters.values()
         )
+
+    def _needs_equal_weights(self, model: WrappedModel) -> bool:
+        """Return whether the sites' weights must be equal in the model's forward pass."""
+        return bool(model.features) or (model.changes_frozen and self.checks.has_shared_model)
+
+    def _agree_on_equal_weights(self, models: list[WrappedModel]) -> bool:
+        """Return whether any rank needs them, and explain the consequences. Collective."""
+        gather = next((str(model.features) for model in models if model.features), "")
+        own = gather, any(map(self._needs_equal_weights, models))
+        votes = self.collectives.gather("the first step of an optimizer", own)
+        gather, is_needed = map(max, zip(*votes))
+        self.checks.explain_method(gather, is_needed, not (self._parts or self.usage.step))
+        if is_needed:  # they may derive from the own weights of earlier passes
+            copy_weights(self.collectives, [p for model in models for p in model.frozen])
+        return bool(is_needed)
 
     def _check_division(self) -> None:
         """After a step with a site's own gradients, raise ConfigError if ranks have divided it."""

@@ -27,7 +27,12 @@ class WrappedModel:
         self._is_in_pass = False  # a forward pass in training awaits its backward pass
         self._earlier_features: Transfer | None = None  # from before that
         self._is_armed = False  # DDP will average the next gradients
+        self._frozen_checksums: list[int] = []  # from before the forward pass
+        self._next_check = 0  # the step in which to compare them: 0, 1, 2, 4, ...
+        parameters = list(parameters)
         self.parameters = {id(p): p for p in parameters if p.requires_grad}
+        self.frozen = [p for p in parameters if not p.requires_grad]
+        self.changes_frozen = False  # in the forward pass, as for a momentum encoder
         self.is_reduced = False  # the latest gradients are the site's mean, unlike in `no_sync`
         self.passes = 0  # backward passes that have computed gradients
         self.features: Transfer | None = None  # a gather between a forward and a backward pass
@@ -49,10 +54,17 @@ class WrappedModel:
         if not self._is_in_pass:
             self._earlier_features = usage.features
         self._is_in_pass = is_training
+        is_due = torch.is_grad_enabled() and usage.step >= self._next_check
+        if is_due and self.parameters:
+            self._frozen_checksums = self._checksum_frozen()
 
     def before_backward(self, usage: Usage) -> None:
         if self._is_in_pass and usage.features is not self._earlier_features:
             self.features = usage.features
+        if self._frozen_checksums:
+            self.changes_frozen |= self._frozen_checksums != self._checksum_frozen()
+            self._frozen_checksums = []
+            self._next_check = 1 << usage.step.bit_length()
         self._versions = self._gradient_versions()
 
     def after_backward(self, module: Module) -> bool:
@@ -91,6 +103,9 @@ class WrappedModel:
                 "and calling its step(), so tacit cannot synchronize them. If the optimizer has "
                 "float32 copies of them, use autocast instead"
             )
+
+    def _checksum_frozen(self) -> list[int]:
+        return [checksum(_shards.local(p)) for p in self.frozen]
 
     def _gradient_versions(self) -> list[object]:
         gradients = (p.grad for p in self.parameters.values())

@@ -263,8 +263,9 @@ class Usage:
             self._reported.add(location)
             warn(
                 f"{location} makes {calls:.3g} collective calls with {size / 1e6:.3g} MB per step "
-                f"between the sites, such as {operation}. Make them less often, or pass them a "
-                "process group within the machine, as from torch.distributed.new_subgroups()"
+                f"between the sites, such as {operation}. If training does not depend on them, "
+                "make them less often, or pass them a process group within the machine, as from "
+                "torch.distributed.new_subgroups()"
             )
 
 

@@ -13,7 +13,8 @@ from ._local import Holding
 from ._model import SiteModel
 from ._sampler import Sampler
 
-_DENSE = 1 / 8  # of the sampled weights
+_MANY = 1 / 8  # of the sampled weights
+_NEARLY_ALL = 7 / 8
 
 
 class Exchange:
@@ -29,6 +30,7 @@ class Exchange:
     def __init__(
         self, replica: Replica, model: SiteModel, collectives: Collectives, sampler: Sampler
     ) -> None:
+        network = collectives.network
         assert model.state is not None
         self.is_eager = not any(collectives.gather("the first round", model.is_offloaded))
         self._replica = replica
@@ -36,16 +38,25 @@ class Exchange:
         self._state = model.state
         self._collectives = collectives
         self._thread = threading.current_thread()
-        self._watch = _Watch(replica, sampler, warns=collectives.network.rank == 0)
+        self._watch = _Watch(replica, sampler, network.rank == network.sites[network.site][0])
+        self._versions = model.versions()  # after the last step
         self._is_in_step = True  # a forward pass in training has followed the last step
         self._reductions = 0  # backward passes since then whose gradients the site has averaged
         self._last_reductions = 0  # those of the previous step
         self._trains_in_eval_mode = not any(module.training for module in replica.module)
 
+    @property
+    def has_missed_edit(self) -> bool:
+        """On a site's first rank, whether an edit has counted as an update."""
+        return self._watch.has_seen_edit
+
     def before_forward(self, module: torch.nn.Module) -> None:
         is_training = module.training or self._trains_in_eval_mode
         parameters = self._replica.parameters.values()
         if is_training and torch.is_grad_enabled() and any(p.requires_grad for p in parameters):
+            if not self._is_in_step:
+                pairs = enumerate(zip(self._versions, self._model.versions()))
+                self._state.local.limits.accessed = {k for k, (old, new) in pairs if old != new}
             self._is_in_step = True
             if self.is_eager:
                 self._model.find_overwrites()
@@ -86,7 +97,8 @@ class Exchange:
         if self.is_eager:
             self._model.show(Holding.SHARED)
         else:
-            self._watch.reset()
+            self._watch.after_step()
+        self._versions = self._model.versions()
 
     def show_shared(self) -> None:
         """Does nothing on another thread, which may be saving a copy while training continues."""
@@ -108,39 +120,61 @@ class Exchange:
 
 
 class _Watch:
-    """Notices edits of the own weights without the state, which is in host memory."""
+    """Notices edits of the own weights without the state, which is in host memory.
 
-    def __init__(self, replica: Replica, sampler: Sampler, warns: bool) -> None:
+    Attributes:
+        has_seen_edit: Whether there has been one that is not an overwrite.
+    """
+
+    def __init__(self, replica: Replica, sampler: Sampler, reads_all: bool) -> None:
+        self.has_seen_edit = False
         self._parameters = list(replica.parameters.values())
         self._sampler = sampler
-        self._warns = warns
+        self._reads_all = reads_all
         self._samples: torch.Tensor | None = None
         self._sums: list[float] = []
+        self._step_length = 0.0  # among the samples
 
     def reset(self) -> None:
         self._samples = self._sampler.weights().cpu()
         self._sums = self._measure()
 
+    def after_step(self) -> None:
+        _, self._step_length = self._change()
+        self.reset()
+
     def sees_overwrite(self) -> bool:
-        """Return whether most weights have changed. Warn if only some have."""
-        now = self._sampler.weights()
-        before = self._samples
-        if before is None or now.is_meta or (now.shape, now.dtype) != (before.shape, before.dtype):
-            return False
-        if (now.cpu() != before).sum() > _DENSE * len(before):
+        """Return whether many weights have changed. Warn if only some have.
+
+        All sites must decide alike. A clamp changes a different number of weights on each, but by
+        less than the step has.
+        """
+        fraction, length = self._change()
+        if fraction > (_MANY if length > self._step_length else _NEARLY_ALL):
             return True
-        if self._measure() != self._sums:
-            self._warns = False
+        if self._sums and self._measure() != self._sums:
+            self.has_seen_edit = True
             self._sums = []
             warn(
-                "the script changes some weights between steps. With the state of `auto` in host "
-                "memory, that counts as an update, so a mask or a clamp holds only approximately. "
-                "For exact changes, call model.eval() first, or pass --state-location device"
+                "the script has changed some weights between steps. With the state of `auto` in "
+                "host memory, that has counted as an update, so it holds only approximately. "
+                "Within 26 steps, changes will become exact, and steps slower. To have them exact "
+                "from the start, call model.eval() first, or pass --state-location device"
             )
         return False
 
+    def _change(self) -> tuple[float, float]:
+        """Return the fraction of the samples that differ since the reset, and their distance."""
+        now = self._sampler.weights()
+        before = self._samples
+        if before is None or now.is_meta or (now.shape, now.dtype) != (before.shape, before.dtype):
+            self._sums = []  # the script has freed or converted the model
+            return 0, 0
+        change = now.cpu().float() - before
+        return int(change.count_nonzero()) / max(1, len(change)), float(change.norm())
+
     def _measure(self) -> list[float]:
-        if not self._warns:
+        if self.has_seen_edit or not self._reads_all:
             return []
         tensors = (_shards.local(one).detach() for one in self._parameters)
         sums = [one.sum(dtype=torch.float32) for one in tensors]

@@ -9,6 +9,7 @@ import torch
 from .._device._kernels import TensorKernels
 from .._replica._checksums import add_model_checksum
 from .._replica._flat import FlatView, part
+from ._limits import Limits
 
 _ROUNDING = 1e-2  # of the length of an edit that has been undone
 
@@ -29,7 +30,8 @@ class LocalState:
     The site's own weights are `shared + drift + progress`, where the last is what training has
     changed since the last round. Any difference between the tensors and the shared model that they
     were given is an *edit*. It remains pending until a step follows, because the script may undo
-    it, as after evaluating a moving average.
+    it, as after evaluating a moving average. The limits of edited tensors withhold a part of the
+    own weights from the script, but not from a round.
 
     Args:
         model: The trained weights, which become the shared model.
@@ -44,6 +46,7 @@ class LocalState:
         edit_norm: The length of the pending edits.
         omits_offset: Whether they replace the model, so that the own weights are equal to them.
         max_edit_norm: The length beyond which an edit replaces the model, instead of adjusting it.
+        limits: Those of the own weights.
     """
 
     def __init__(self, model: FlatView, device: torch.device, kernels: TensorKernels) -> None:
@@ -56,6 +59,7 @@ class LocalState:
         self._kernels = kernels
         self._span = model.local.span
         self._pieces = model.local.pieces(self._span, kernels.piece, kernels.large_tensor)
+        self.limits = Limits(model.local.spans, self._pieces)
         self._progress: torch.Tensor | None = None
         self._edits: dict[range, torch.Tensor] = {}  # replacements for pieces of `shared`
         with self.computing():
@@ -106,6 +110,15 @@ class LocalState:
             for span in self._pieces:
                 self._take_progress(model.local, span)
         self.holding = Holding.NOTHING
+
+    def lift_limits(self, model: FlatView) -> None:
+        """Add to the own weights in the tensors what their limits have withheld."""
+        with self.computing():
+            for span in list(self.limits.pieces):
+                actual, limited = self._compared_with_own(model.local, span)
+                self.limits.pieces.remove(span)
+                _, unlimited = self._compared_with_own(model.local, span)
+                model.local.write(span, unlimited.sub_(limited).add_(actual))
 
     def find_overwrites(self, model: FlatView) -> None:
         """If the script has replaced or pruned the own weights, treat their new values as edits.
@@ -170,6 +183,7 @@ class LocalState:
         """Find the edits in tensors that hold the shared model, and write the own weights."""
         earlier_norm = self.edit_norm
         self._clear_edits()
+        self.limits.clear()
         squares = []
         spans = [span for span in self._pieces if not self._add_drift(tensors, span)]
         matches = [torch.eq(*self._compared(tensors, span)).all() for span in spans]
@@ -177,17 +191,23 @@ class LocalState:
             if not is_equal:
                 squares.append(self._take_edit(tensors, span))
             self._write_own(tensors, span)
-        if not squares:
-            return
-        self.edit_norm = sum(torch.stack(squares).tolist()) ** 0.5
-        if self.edit_norm < _ROUNDING * earlier_norm:  # the script has subtracted a perturbation
-            self._clear_edits()
-        elif self.edit_norm > self.max_edit_norm:
-            self.omits_offset = True
-        else:
-            return
-        for span in self._pieces:
+        is_outdated = False  # what has just been written
+        if squares:
+            self.edit_norm = sum(torch.stack(squares).tolist()) ** 0.5
+            is_undone = self.edit_norm < _ROUNDING * earlier_norm  # a perturbation
+            if is_undone:
+                self._clear_edits()
+            self.omits_offset = not is_undone and self.edit_norm > self.max_edit_norm
+            is_outdated = is_undone or self.omits_offset
+        self._set_limits()
+        for span in self._pieces if is_outdated else self.limits.pieces:
             self._write_own(tensors, span)
+
+    def _set_limits(self) -> None:
+        """An edit that replaces the model is no sign of a constraint, unless it prunes."""
+        constrained = self._is_zeroed if self.omits_offset else self._is_changed
+        self.limits.note_edits((span, constrained(span)) for span in self._edits)
+        self.limits.measure(self._edited)
 
     def _add_drift(self, tensors: FlatView, span: range) -> bool:
         """Try to write a piece's own weights in the pass that finds it unedited."""
@@ -204,7 +224,7 @@ class LocalState:
         if self._progress is None:
             self._progress = torch.zeros_like(self.shared)
         progress = self._part(self._progress, span)
-        if self._edits:  # they may hide the earlier progress, until the script undoes them
+        if self._edits or span in self.limits.pieces:  # they may hide some of the earlier progress
             actual, expected = self._compared_with_own(tensors, span)
             progress.sub_(expected.sub_(actual))
         else:
@@ -240,6 +260,9 @@ class LocalState:
         change = self._edits[span] - shared
         return change.dot(change)
 
+    def _is_changed(self, span: range) -> torch.Tensor:
+        return self._edits[span] != self._part(self.shared, span)
+
     def _is_zeroed(self, span: range) -> torch.Tensor:
         return (self._edits[span] == 0) & (self._part(self.shared, span) != 0)
 
@@ -256,6 +279,7 @@ class LocalState:
         out.copy_(self._part(self.drift, span)).add_(self._edited(span))
         if self._progress is not None:
             tensors.round(span, out).add_(self._part(self._progress, span))
+        self.limits.apply(span, out, self._edited(span))
         return out.masked_fill_(self._is_zeroed(span), 0) if span in self._edits else out
 
     def _edited(self, span: range) -> torch.Tensor:

@@ -136,6 +136,10 @@ class SiteModel:
             self._replica.masters.follow_parameters()
             self._rewrite(self.state.local.find_overwrites)
 
+    def versions(self) -> list[int]:
+        """Return each tensor's count of in-place operations. Any rank may call this alone."""
+        return [one._version for one in self._padding.insert(self._replica.weights()).values()]
+
     def checksums(self) -> dict[str, int]:
         """Return those of this rank's part of the shared model. Any rank may call this alone."""
         return dict(zip(self._bound_names, self.state.local.checksums())) if self.state else {}

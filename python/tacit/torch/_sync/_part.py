@@ -17,6 +17,7 @@ from ._comparison import Comparison, compare_final_weights
 from ._driver import Circumstances, Driver
 from ._exchange import Exchange
 from ._loads import Loads
+from ._reports import INTERVAL
 from ._sampler import Sampler
 from ._snapshot import Snapshot
 
@@ -41,7 +42,8 @@ class Part:
 
     If the method has a shared model, the parameters are the site's own only from a training pass
     until the optimizer's step. If any site keeps its state in host memory, that exchange would take
-    too long, and they become the shared model only when the script evaluates, saves or loads.
+    too long, and they become the shared model only when the script evaluates, saves or loads,
+    unless it turns out to edit them.
 
     All ranks of the job call each method together, unless noted.
 
@@ -133,13 +135,12 @@ class Part:
                 self._comparison.is_edited = True
             self._driver.after_step(shows_shared=self._exchange.is_eager)
             self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
-        if self._exchange:
-            self._exchange.after_step()
         self.stage = Stage.IDLE
         self.steps += 1
+        self._compare_sites()
+        if self._exchange:
+            self._exchange.after_step()
         self._loads.after_step()
-        if self._comparison:
-            self._comparison.after_step(self.steps)
 
     def after_idle_step(self, is_wrapped: bool) -> None:
         """Accept a step without new gradients, such as an outer optimizer's. Does not communicate.
@@ -211,6 +212,14 @@ class Part:
         self._driver.close()
         if self._comparison:
             self._comparison.close()
+
+    def _compare_sites(self) -> None:
+        """After a step, exchange any reports, and make edits exact if a site has missed one."""
+        exchange, comparison = self._exchange, self._comparison
+        if comparison:
+            comparison.after_step(self.steps, bool(exchange and exchange.has_missed_edit))
+        if exchange and not exchange.is_eager and self.steps % INTERVAL == 0:
+            exchange.is_eager = any(self._ranks.gather(comparison and comparison.has_missed_edit))
 
     def _begin_step(self) -> None:
         self._collectives.clock += 1

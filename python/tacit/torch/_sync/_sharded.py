@@ -256,6 +256,7 @@ class ShardedState:
         send = self._kernels.sender(on_device, results.view(torch.float32).zero_())
 
         self.local.show_own(model)
+        self.local.lift_limits(model)
         written = self.local.written
 
         def send_piece(piece: Piece) -> None:

@@ -298,6 +298,19 @@ TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
   for (const auto& parameters : run.result.parameters) EXPECT_EQ(parameters, run.result.parameters[0]);
 }
 
+TEST(Auto, BeginsBlockingRoundsOnASlowLinkWithLargerMessages) {
+  Recipe recipe = load_recipe("auto");
+  recipe.schedule = parse_spec("auto(blocking=true)");
+  const Method method = make_method(recipe);
+  RoundSchedule schedule(method, {.nodes = 4});
+  schedule.on_probe(0, {.elements = 124e6, .s_per_byte = 8 / 10e6, .step_s = 0.2, .overlaps = true});
+  for (long step = 0; step < 110; ++step) {
+    const MessagePlan message = schedule.at(step).message;
+    EXPECT_FALSE(message.overlaps);
+    EXPECT_NEAR(message.bits, step < 100 ? 0.1 : 0.025, 0.001) << step;
+  }
+}
+
 TEST(Auto, KeepsPeriodAndDensityAsNodesAreAdded) {
   const Method method = make_method(load_recipe("auto"));
   for (const int nodes : {16, 64, 256}) {

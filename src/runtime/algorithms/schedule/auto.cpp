@@ -125,13 +125,14 @@ class AutoState final : public ScheduleState {
   Forecast forecast() const override { return forecast_; }
   long period() const override { return plan_.period; }
   long in_flight_steps(long /*delay*/) const override { return period(); }
-  // A loss that needs blocking rounds may begin on a plateau, which sparse updates do not leave.
+  // A loss that needs blocking rounds may begin on a plateau, which the sparsest updates are slow to leave.
+  // So are much denser ones.
   MessagePlan message_plan() const override {
     constexpr long dense_steps = 100;
-    constexpr double dense_bits = 1, max_growth = 16;
+    constexpr double dense_bits = 0.1;
     MessagePlan message = plan_.message;
     if (is_blocking_ && replay_.empty() && next_round_ <= dense_steps)
-      message.bits = std::clamp(dense_bits, message.bits, max_growth * message.bits);
+      message.bits = std::max(message.bits, dense_bits);
     return message;
   }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }

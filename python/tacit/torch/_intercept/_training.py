@@ -355,13 +355,14 @@ class Training:
     def _agree_on_equal_weights(self, models: list[WrappedModel]) -> bool:
         """Return whether any rank needs them, and explain the consequences. Collective."""
         gather = next((str(model.features) for model in models if model.features), "")
-        own = gather, any(map(self._needs_equal_weights, models))
+        own = gather, self.checks.has_shared_model and any(one.changes_frozen for one in models)
         votes = self.collectives.gather("the first step of an optimizer", own)
-        gather, is_needed = map(max, zip(*votes))
+        gather, changes_frozen = map(max, zip(*votes))
+        is_needed = bool(gather or changes_frozen)
         self.checks.explain_method(gather, is_needed, not (self._parts or self.usage.step))
-        if is_needed:  # they may derive from the own weights of earlier passes
+        if changes_frozen and self.usage.step:  # they have followed each site's own weights
             copy_weights(self.collectives, [p for model in models for p in model.frozen])
-        return bool(is_needed)
+        return is_needed
 
     def _check_division(self) -> None:
         """After a step with a site's own gradients, raise ConfigError if ranks have divided it."""

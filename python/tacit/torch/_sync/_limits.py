@@ -1,6 +1,7 @@
 """Extends a script's clamps and masks from the shared model to its site's own weights."""
 
 import bisect
+import itertools
 from collections.abc import Callable, Iterable
 
 import torch
@@ -36,15 +37,16 @@ class Limits:
 
     def note_edits(self, masks: Iterable[tuple[range, torch.Tensor]]) -> None:
         """From now on, limit each tensor with a true element in the masks of some pieces."""
-        differences = [
-            (index, part(mask, piece, span).any())
-            for piece, mask in masks
-            for index, span in self._tensors_of[piece].items()
-            if index not in self._edited
-        ]
-        if differences:
-            indices, flags = zip(*differences)
-            self._edited.update(k for k, flag in zip(indices, torch.stack(flags).tolist()) if flag)
+        indices: list[int] = []
+        norms: list[torch.Tensor] = []
+        for piece, mask in masks:
+            spans = self._tensors_of[piece]
+            if not self._edited.issuperset(spans):
+                indices += spans
+                sizes = list(map(len, spans.values()))
+                norms += torch._foreach_norm(mask.float().split_with_sizes(sizes))
+        if norms:
+            self._edited.update(itertools.compress(indices, torch.stack(norms).tolist()))
 
     def measure(self, shared: Callable[[range], torch.Tensor]) -> None:
         """Take the limits from the pieces of the shared model."""

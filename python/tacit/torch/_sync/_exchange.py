@@ -39,7 +39,7 @@ class Exchange:
         self._collectives = collectives
         self._thread = threading.current_thread()
         self._watch = _Watch(replica, sampler, network.rank == network.sites[network.site][0])
-        self._versions = model.versions()  # after the last step
+        self._versions = model.versions()  # after the last step; empty once the script evaluates
         self._is_in_step = True  # a forward pass in training has followed the last step
         self._reductions = 0  # backward passes since then whose gradients the site has averaged
         self._last_reductions = 0  # those of the previous step
@@ -54,7 +54,7 @@ class Exchange:
         is_training = module.training or self._trains_in_eval_mode
         parameters = self._replica.parameters.values()
         if is_training and torch.is_grad_enabled() and any(p.requires_grad for p in parameters):
-            if not self._is_in_step:
+            if self._versions and not self._is_in_step:
                 pairs = enumerate(zip(self._versions, self._model.versions()))
                 self._state.local.limits.accessed = {k for k, (old, new) in pairs if old != new}
             self._is_in_step = True
@@ -104,6 +104,7 @@ class Exchange:
         """Does nothing on another thread, which may be saving a copy while training continues."""
         if threading.current_thread() is not self._thread or self._was_overwritten():
             return
+        self._versions = []  # swapping in other weights and back is no sign of a constraint
         if self.is_eager:
             self._model.find_overwrites()
         self._model.show(Holding.SHARED)

@@ -100,19 +100,38 @@ TEST(LaunchMachines, DoNotRestartOnceOneHasFinished) {
   EXPECT_THAT(first.err(), HasSubstr("another machine has finished"));
 }
 
-TEST(LaunchMachines, RestartOnceAllElasticRanksAreLost) {
-  const std::string script =
-      "echo start $TORCHELASTIC_RESTART_COUNT; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || { " + sleeps + "; }";
-  First first({"--nnodes", "2", "--min-ranks", "1", "--max-restarts", "1"}, script);
-  LauncherProcess other({}, script, first.invitation());
-  // In the opposite order, the other machine would rejoin a job that still runs.
-  kill(first.pids(1).at(0), SIGTERM);
-  ASSERT_TRUE(first.has_written("rank 0 (")) << first.err();
-  kill(other.pids(1).at(0), SIGTERM);
-  for (LauncherProcess* machine : std::vector<LauncherProcess*>{&first, &other}) {
-    EXPECT_EQ(machine->code(), 0) << machine->err();
-    EXPECT_THAT(machine->lines_after("start "), ElementsAre("0", "1"));
+// Two elastic machines with one restart, whose ranks succeed only in the job's second start.
+class LastRestart : public testing::Test {
+ protected:
+  static void kill_rank(const LauncherProcess& machine, std::size_t start) {
+    kill(machine.pids(start + 1).at(start), SIGTERM);
   }
+
+  const std::string script_ =
+      "echo joins $TACIT_JOINS; [ $TORCHELASTIC_RESTART_COUNT != 0 -a $TACIT_JOINS = 0 ] || { " + sleeps +
+      "; }";
+  First first_{{"--nnodes", "2", "--min-ranks", "1", "--max-restarts", "1"}, script_};
+  LauncherProcess other_{{}, script_, first_.invitation()};
+};
+
+TEST_F(LastRestart, FollowsTheLossOfAllRanks) {
+  kill_rank(first_, 0);
+  ASSERT_TRUE(first_.has_written("rank 0 (")) << first_.err();
+  kill_rank(other_, 0);
+  for (LauncherProcess* machine : std::vector<LauncherProcess*>{&first_, &other_}) {
+    EXPECT_EQ(machine->code(), 0) << machine->err();
+    EXPECT_THAT(machine->lines_after("joins "), ElementsAre("0", "0"));
+  }
+}
+
+TEST_F(LastRestart, IncludesAMachineThatHasFailedToRejoin) {
+  kill_rank(other_, 0);
+  kill_rank(other_, 1);
+  ASSERT_TRUE(other_.has_written("no restarts left")) << other_.err();
+  kill_rank(first_, 0);
+  EXPECT_EQ(first_.code(), 0) << first_.err();
+  EXPECT_EQ(other_.code(), 0) << other_.err();
+  EXPECT_THAT(other_.lines_after("joins "), ElementsAre("0", "1", "0"));
 }
 
 TEST(LaunchMachines, AcceptAnIpv6AddressInBrackets) {

@@ -1,5 +1,6 @@
 #include "launcher/launch.h"
 
+#include <algorithm>
 #include <csignal>
 
 #include "base/system.h"
@@ -29,9 +30,13 @@ class Launcher {
       if (handle_signals(nullptr)) return finish(failure ? failure->code : 128 + stop_signal_);
       if (!failure) return finish(0);
       const int max_restarts = roster->options.max_restarts;
-      if (failure->is_permanent || restarts == max_restarts || gateway_.poll().stop)
+      // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
+      const int spent = std::min(restarts, roster->machine(0).restarts);
+      if (failure->is_permanent || spent == max_restarts || gateway_.poll().stop)
         return finish(failure->code);
-      output_.log(fmt::format("restarting (restart {} of {})", restarts + 1, max_restarts));
+      output_.log(restarts < max_restarts
+                      ? fmt::format("restarting (restart {} of {})", restarts + 1, max_restarts)
+                      : "this machine has no restarts left, and waits in case the whole job restarts");
       if (roster->own == 0 && roster->options.machines > 1)
         output_.log("waiting for the other machines. If one has stopped, rerun its command");
     }

@@ -118,9 +118,10 @@ void Registrar::try_to_start() {
   send_roster(nullptr);
 }
 
-// In an elastic job, a machine may take the place of one whose ranks have all been lost.
+// In an elastic job, a machine with restarts left may take the place of one whose ranks have all been lost.
 void Registrar::try_to_replace(Client& client) {
   const Machine& machine = *client.application;
+  if (machine.restarts > options_.max_restarts) return;
   const bool is_training = std::ranges::any_of(clients_, [](const Client& one) { return one.index >= 0; });
   for (int index = 1; options_.min_ranks > 0 && is_training && index < options_.machines; ++index) {
     const bool is_vacant = std::ranges::count(clients_, index, &Client::index) == 0;

@@ -350,12 +350,16 @@ class Training:
 
     def _needs_equal_weights(self, model: WrappedModel) -> bool:
         """Return whether the sites' weights must be equal in the model's forward pass."""
-        return bool(model.features) or (model.changes_frozen and self.checks.has_shared_model)
+        return bool(model.features) or self._has_following_weights(model)
+
+    def _has_following_weights(self, model: WrappedModel) -> bool:
+        """Return whether frozen parameters would follow a site's own weights."""
+        return model.changes_frozen and self.checks.has_shared_model
 
     def _agree_on_equal_weights(self, models: list[WrappedModel]) -> bool:
         """Return whether any rank needs them, and explain the consequences. Collective."""
         gather = next((str(model.features) for model in models if model.features), "")
-        own = gather, self.checks.has_shared_model and any(one.changes_frozen for one in models)
+        own = gather, any(map(self._has_following_weights, models))
         votes = self.collectives.gather("the first step of an optimizer", own)
         gather, changes_frozen = map(max, zip(*votes))
         is_needed = bool(gather or changes_frozen)

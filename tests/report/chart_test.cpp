@@ -37,12 +37,13 @@ TEST(Chart, EscapesTextAndClosesTags) {
   EXPECT_TRUE(drawing.ends_with("</svg>\n"));
 }
 
-TEST(Chart, LeavesGapAtNan) {
+TEST(Chart, ConnectsPointsAcrossAMissingValue) {
   const std::string drawing = svg(two_panels());
   EXPECT_EQ(drawing.find("nan"), std::string::npos);
   const auto last = drawing.find("class=\"series s1\"");
   const std::string path = drawing.substr(last, drawing.find("/>", last) - last);
-  EXPECT_EQ(count(path, "M"), 2U);
+  EXPECT_EQ(count(path, "M"), 1U);
+  EXPECT_GE(count(path, "L"), 1U);
 }
 
 TEST(Chart, AddsIntermediateTicksToShortLogAxis) {

@@ -173,17 +173,13 @@ std::string grid_lines(const Frame& frame, bool labeled) {
          fmt::format("<path class=\"frame\" d=\"M{:.1f} {:.1f}H{:.1f}\"/>\n", frame.left, baseline, right);
 }
 
-// Leaves gaps in the line where data is missing.
+// Connects the known points, since a log record need not have every metric.
 std::string path(const Frame& frame, const Series& series) {
   std::string out;
-  bool pen_down = false;
   for (std::size_t k = 0; k < series.x.size(); ++k) {
-    const bool defined = std::isfinite(series.y[k]) && std::isfinite(series.x[k]);
-    if (defined) {
-      out += fmt::format("{}{:.1f} {:.1f}", pen_down ? "L" : "M", frame.to_x(series.x[k]),
-                         frame.to_y_clamped(series.y[k]));
-    }
-    pen_down = defined;
+    if (!std::isfinite(series.y[k]) || !std::isfinite(series.x[k])) continue;
+    out += fmt::format("{}{:.1f} {:.1f}", out.empty() ? "M" : "L", frame.to_x(series.x[k]),
+                       frame.to_y_clamped(series.y[k]));
   }
   return out;
 }

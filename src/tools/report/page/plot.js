@@ -99,12 +99,12 @@ class Plot {
                svgElement('text', {class: 'tick', x: left + width / 2, y: bottom + 38, 'text-anchor': 'middle'}, this.label));
   }
 
+  // Connects the known points, since a log record need not have every metric.
   path(x, y) {
-    let path = '', penDown = false;
+    let path = '';
     y.forEach((value, k) => {
-      const defined = value !== null && x[k] !== null;
-      if (defined) path += `${penDown ? 'L' : 'M'}${this.toX(x[k]).toFixed(1)} ${this.toY(value).toFixed(1)}`;
-      penDown = defined;
+      if (value === null || x[k] === null) return;
+      path += `${path ? 'L' : 'M'}${this.toX(x[k]).toFixed(1)} ${this.toY(value).toFixed(1)}`;
     });
     return path;
   }

@@ -9,6 +9,10 @@ set_property(TARGET tacit_c PROPERTY SOVERSION)  # wheels cannot contain symboli
 set_target_properties(tacit_c tacit_cli PROPERTIES INSTALL_RPATH "" INSTALL_RPATH_USE_LINK_PATH ON)
 install(TARGETS tacit_c LIBRARY DESTINATION ${package} COMPONENT python)
 install(TARGETS tacit_cli RUNTIME DESTINATION ${package}/bin COMPONENT python)
+if(TORCH_FOUND)  # the system's LibTorch, which only the program loads
+  set_target_properties(tacit_cli PROPERTIES INSTALL_RPATH $ORIGIN)
+  install(TARGETS tacit_torch LIBRARY DESTINATION ${package}/bin COMPONENT python)
+endif()
 if(TACIT_BUNDLED_LICENSES)  # see scripts/manylinux-toolchain
   install(DIRECTORY ${TACIT_BUNDLED_LICENSES}/ DESTINATION ${SKBUILD_METADATA_DIR}/licenses/bundled COMPONENT python)
 endif()

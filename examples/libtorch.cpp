@@ -1,17 +1,10 @@
-// Trains a LibTorch model with a custom training loop.
+// Trains a LibTorch model. The three marked lines make it data-parallel.
 //
 //   tacit launch --nproc-per-node 4 --no-python ./libtorch gossip-pga
-#include <tacit/session.h>
+#include <tacit/libtorch.h>
 #include <torch/torch.h>
 
 #include <cstdio>
-
-// Describes a contiguous float32 tensor for Session::bind.
-tacit_tensor describe(const std::string& name, const torch::Tensor& tensor) {
-  const auto rows = static_cast<std::size_t>(tensor.dim() > 1 ? tensor.size(0) : 1);
-  const auto elements = static_cast<std::size_t>(tensor.numel());
-  return {name.c_str(), tensor.data_ptr<float>(), rows, elements / rows, TACIT_FLOAT32};
-}
 
 // Samples points in a square, labeled by whether they are inside a ring.
 std::pair<torch::Tensor, torch::Tensor> sample_batch(int count) {
@@ -23,37 +16,26 @@ std::pair<torch::Tensor, torch::Tensor> sample_batch(int count) {
 int main(int argc, char** argv) {
   namespace nn = torch::nn;
   torch::set_num_threads(1);
-  nn::Sequential model(nn::Linear(2, 64), nn::ReLU(), nn::Linear(64, 64), nn::ReLU(), nn::Linear(64, 2));
+  nn::Sequential model(nn::Linear(2, 64), nn::BatchNorm1d(64), nn::ReLU(), nn::Linear(64, 64), nn::ReLU(),
+                       nn::Linear(64, 2));
   torch::optim::Adam optimizer(model->parameters(), torch::optim::AdamOptions(0.01));
+  const tacit::Method method = argc > 1 ? argv[1] : tacit::Method::gossip_pga();
 
-  tacit::Session session(argc > 1 ? argv[1] : "gossip-pga", {{"steps", "400"}});
-  std::vector<tacit_tensor> parameters, gradients;
-  const auto named = model->named_parameters();
-  for (const auto& parameter : named) {
-    parameter.value().mutable_grad() = torch::zeros_like(parameter.value());
-    parameters.push_back(describe(parameter.key(), parameter.value()));
-    gradients.push_back(describe(parameter.key(), parameter.value().grad()));
-  }
-  session.bind(TACIT_PARAMETERS, parameters);
-  session.bind(TACIT_GRADIENTS, gradients);
-  session.start();
-
+  tacit::TorchSession session(*model, optimizer, method, {.steps = 400});  // 1
   torch::manual_seed(session.rank());
   for (int step = 0; step < 400; ++step) {
     const auto [points, labels] = sample_batch(64);
-    for (const auto& parameter : named)
-      parameter.value().grad().zero_();  // in place: the session holds their addresses
+    optimizer.zero_grad();
     const torch::Tensor loss = nn::functional::cross_entropy(model->forward(points), labels);
     loss.backward();
-    session.step(loss.item<double>(), 0.01, [&] { optimizer.step(); });
+    session.step(loss);  // 2, in place of optimizer.step()
   }
+  session.end();  // 3
 
-  double accuracy = 0;
-  session.averaged([&] {
-    const auto [points, labels] = sample_batch(2000);
-    accuracy = model->forward(points).argmax(1).eq(labels).to(torch::kFloat).mean().item<double>();
-  });
-  session.end();
-  if (session.rank() == 0) std::printf("%d ranks, accuracy %.1f%%\n", session.size(), 100 * accuracy);
+  model->eval();
+  torch::manual_seed(12345);
+  const auto [points, labels] = sample_batch(2000);
+  const double accuracy = model->forward(points).argmax(1).eq(labels).to(torch::kFloat).mean().item<double>();
+  std::printf("rank %d of %d: accuracy %.2f%%\n", session.rank(), session.size(), 100 * accuracy);
   return accuracy > 0.9 ? 0 : 1;
 }

@@ -21,8 +21,7 @@ int main(void) {
   const tacit_tensor gradients = {"line", gradient, 1, 2, TACIT_FLOAT64};
 
   tacit_session* session;
-  check(tacit_open("local", &session));
-  check(tacit_set(session, "schedule", "every(10)"));
+  check(tacit_open("local(period=10)", &session));
   check(tacit_bind(session, TACIT_PARAMETERS, 0, &parameters, 1));
   check(tacit_bind(session, TACIT_GRADIENTS, 0, &gradients, 1));
   check(tacit_start(session));

@@ -27,9 +27,8 @@ float score(const Vector& w, const Vector& x) {
 
 int main(int argc, char** argv) {
   Vector w{}, gradient{};
-  tacit::Session session(argc > 1 ? argv[1] : "auto", {{"steps", "300"}});
-  session.bind(TACIT_PARAMETERS, {{"w", w.data(), 1, features, TACIT_FLOAT32}});
-  session.bind(TACIT_GRADIENTS, {{"w", gradient.data(), 1, features, TACIT_FLOAT32}});
+  tacit::Session session(argc > 1 ? argv[1] : "auto", {.steps = 300});
+  session.bind(w, gradient);
   session.start();
 
   std::mt19937 rng(static_cast<unsigned>(session.rank()));

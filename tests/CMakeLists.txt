@@ -16,7 +16,7 @@ endif()
 
 # Tests and their helpers.
 file(GLOB test_sources CONFIGURE_DEPENDS *.cpp */*.cpp)
-list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|torch)/|_node.cpp$")
+list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|public|torch)/|_node.cpp$")
 if(TACIT_SANITIZE STREQUAL "thread")  # only the multithreaded tests
   set(shared ${test_sources})
   list(FILTER shared EXCLUDE REGEX "_test.cpp$")
@@ -73,11 +73,14 @@ else()
   gtest_discover_tests(tacit_tests DISCOVERY_TIMEOUT 60 TEST_FILTER -${labeled})
 endif()
 
+add_subdirectory(public)
+
 if(TORCH_FOUND)
   file(GLOB torch_tests CONFIGURE_DEPENDS torch/*_test.cpp)
   add_executable(torch_tests ${torch_tests} ${PROJECT_SOURCE_DIR}/src/tools/models/torch/weights.cpp
     ${PROJECT_SOURCE_DIR}/src/tools/models/torch/layers.cpp ${PROJECT_SOURCE_DIR}/src/tools/models/torch/conv_pool.cpp)
-  target_include_directories(torch_tests PRIVATE ${PROJECT_SOURCE_DIR}/src/runtime ${PROJECT_SOURCE_DIR}/src/tools)
+  target_include_directories(torch_tests PRIVATE ${PROJECT_SOURCE_DIR}/src/runtime ${PROJECT_SOURCE_DIR}/src/tools
+    ${PROJECT_SOURCE_DIR}/include)
   target_include_directories(torch_tests SYSTEM PRIVATE ${TORCH_INCLUDE})
   target_link_libraries(torch_tests PRIVATE GTest::gtest_main GTest::gmock fmt::fmt ${HWY_LIBRARY} ${TORCH_LIBRARY} ${C10_LIBRARY}
     tacit_flags)
@@ -135,8 +138,11 @@ if(NOT TACIT_SANITIZE)
   target_compile_options(plain PRIVATE -std=c11 -Wall -Wextra -pedantic)
   target_link_libraries(plain PRIVATE tacit_c m)
   add_test(NAME Examples.PlainC COMMAND $<TARGET_FILE:tacit_cli> launch --nproc-per-node 4 --no-python $<TARGET_FILE:plain>)
-  add_executable(points ${PROJECT_SOURCE_DIR}/examples/points.cpp)
-  target_link_libraries(points PRIVATE tacit_c)
+  foreach(name points simulate)
+    add_executable(${name} ${PROJECT_SOURCE_DIR}/examples/${name}.cpp)
+    target_link_libraries(${name} PRIVATE tacit_c)
+  endforeach()
+  add_test(NAME Examples.Simulate COMMAND simulate)
   add_test(NAME Signals.AreForwardedInBackgroundJob COMMAND sh -c "trap '' INT HUP; exec \"$@\"" sh
     $<TARGET_FILE:tacit_tests> --gtest_filter=LaunchShutdown.ForwardsEachSignalOnce)
 endif()

@@ -114,7 +114,7 @@ class Caching(unittest.TestCase):
             execute("tacit run --method parallel --nodes 4 --steps 50 --lr 1e9"),
             {"error": "diverged"},
         )
-        self.assertIn("delay", execute("tacit run --method local --delay 100")["error"])
+        self.assertIn("delay", execute("tacit run --method 'local(delay=100)'")["error"])
 
 
 if __name__ == "__main__":

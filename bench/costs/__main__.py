@@ -14,23 +14,16 @@ from harness import launch, parse_with_cache, print_table
 from runs import median_and_range
 
 LINK = ["--rate=10gbit"]
-RECIPE = """
-schedule = 'auto(replay="{}")'
-global_codec = "sparse"
-delay = 1
-delay_correction = "lookahead"
-rescale = "adaptive"
-"""
 
 
 def run_job(script, *arguments, sites, bits, ranks=1, period=1, state="device"):
     """Runs a script with messages of `bits` per parameter."""
     with tempfile.TemporaryDirectory() as directory:
-        plan, recipe = Path(directory, "plan.jsonl"), Path(directory, "recipe.toml")
+        plan = Path(directory, "plan.jsonl")
         record = {"type": "period", "to": period, "bits": bits, "overlaps": True}
         plan.write_text(json.dumps(record))
-        recipe.write_text(RECIPE.format(plan))
-        flags = f"--nproc-per-node={ranks}", f"--method={recipe}", f"--state-location={state}"
+        method = f'auto(replay="{plan}")'
+        flags = f"--nproc-per-node={ranks}", f"--method={method}", f"--state-location={state}"
         return launch(sites, LINK, *flags, Path(__file__).with_name(script), *arguments)
 
 

@@ -181,7 +181,7 @@ class Study:
             (lr, *_), tuned = self.lrs[method]
             return self.train(method, flags, lr, nodes=1, seed=seed, ready=tuned)
         (lr, *_), tuned = self.lrs["reference"]
-        if flags.startswith(SYNCHRONOUS):
+        if flags.replace("'", "").startswith(SYNCHRONOUS):
             # The loss of gradient averaging does not depend on the link, so one run serves all
             # ratios.
             run = self.train(method, flags, lr, seed=seed, ready=ready and tuned)
@@ -200,7 +200,10 @@ class Study:
         return run
 
     def predict(self, method, flags, ratio):
-        workload, codec = self.workload, flags.partition("--gradients ")[2].strip("'") or "dense"
+        workload, codec = (
+            self.workload,
+            flags.partition("gradients=")[2].removesuffix(")'") or "dense",
+        )
         command = (
             f"echo 'gradients = \"{codec}\"' > recipe.toml && tacit plan recipe.toml --pilot 0 "
             f"--task '{workload.task}' --backend '{self.backend(workload.nodes, ratio)}' --steps "

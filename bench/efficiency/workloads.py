@@ -25,12 +25,15 @@ class Workload:
     one_worker_task: str = ""  # if one worker must read the same data in another order
 
 
+def method(name, **arguments):
+    """Returns the flag that selects a method."""
+    return f"--method '{name}({', '.join(f'{key}={value}' for key, value in arguments.items())})'"
+
+
 def sparseloco(ratio):
     def overlapped(period, k, decay):
-        return (
-            f"--method sparseloco --period {period} --delay {period} --global-codec "
-            f"'chunk_topk(k={k},error_decay={decay})'"
-        )
+        codec = f"chunk_topk(k={k},error_decay={decay})"
+        return method("sparseloco", period=period, delay=period, global_codec=codec)
 
     def fitting(period):
         # A chunk of 4,096 elements takes 14 k + 128 bits and goes to three peers; partial chunks
@@ -52,15 +55,19 @@ def sparseloco(ratio):
 
 def local_sgd(ratio):
     return [
-        f"--method local --global-codec bf16 --period {divisor(factor * ratio)}"
+        method("local", global_codec="bf16", period=divisor(factor * ratio))
         for factor in (0.5, 1, 3)
     ]
 
 
 def diloco(ratio):
     return [
-        f"--method diloco --global-codec bf16 --period {divisor(factor * max(ratio, 30))} --outer "
-        f"'nesterov(momentum={momentum})'"
+        method(
+            "diloco",
+            global_codec="bf16",
+            period=divisor(factor * max(ratio, 30)),
+            outer=f"nesterov(momentum={momentum})",
+        )
         for factor, momentum in ((0.5, 0.9), (0.5, 0.6), (1.3, 0.6))
     ]
 
@@ -68,8 +75,12 @@ def diloco(ratio):
 def streaming_diloco(ratio):
     delay = 1 + ratio // 15  # steps to send one of four fragments at 4 bits
     return [
-        f"--method streaming-diloco --period {period} --delay {delay} --outer "
-        f"'nesterov(lr={lr},momentum={momentum})'"
+        method(
+            "streaming-diloco",
+            period=period,
+            delay=delay,
+            outer=f"nesterov(lr={lr},momentum={momentum})",
+        )
         for period, lr, momentum in (
             (max(100, 4 * delay), 0.4, 0.9),
             (4 * delay, 0.7, 0.6),
@@ -81,14 +92,20 @@ def streaming_diloco(ratio):
 def gossip_pga(ratio):
     steps = divisor(ratio / 3)  # to send one bf16 model
     return [
-        f"--method gossip-pga --codec bf16 --global-codec bf16 --gossip-every {every} --delay "
-        f"{delay} --period {5 * every}"
+        method(
+            "gossip-pga",
+            codec="bf16",
+            global_codec="bf16",
+            gossip_every=every,
+            delay=delay,
+            period=5 * every,
+        )
         for every, delay in ((steps, steps), (steps, 0), (2 * steps, 0))
     ]
 
 
 def powersgd(_ratio):
-    return [f"--method parallel --gradients 'powersgd(rank={rank})'" for rank in (1, 2, 4)]
+    return [method("parallel", gradients=f"powersgd(rank={rank})") for rank in (1, 2, 4)]
 
 
 def divisor(steps):

@@ -76,6 +76,20 @@ int tacit_job_end(tacit_job* job);
 /* Closes all connections, and frees the job, which may be null. */
 void tacit_job_close(tacit_job* job);
 
+/* The log of a run, in the files that `tacit run` writes; see docs/reference/file-formats.md. It needs no
+ * job, and is not thread-safe. */
+typedef struct tacit_log tacit_log;
+
+/* Creates the directory, replaces any log in it, and stores the new one in `*log`, or null on failure. `run`
+ * is a JSON object with "method", "name" (for reports), "task", "backend", "nodes", "steps" and "seed". */
+int tacit_log_open(const char* directory, const char* run, tacit_log** log);
+
+/* Appends a JSON object with metrics, such as {"step": 10, "train/loss": 2.5}. Steps must increase. */
+int tacit_log_write(tacit_log* log, const char* metrics);
+
+/* Frees the log. If `has_finished` is nonzero, marks the run as complete first. */
+int tacit_log_close(tacit_log* log, int has_finished);
+
 #ifdef __cplusplus
 }
 #endif

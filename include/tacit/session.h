@@ -1,85 +1,162 @@
-// A header-only C++ wrapper of the C API. It does not depend on the compiler that built the library.
+// One rank of a training job, for a loop that has its own tensors and optimizer.
+//
+//   tacit::Session session(tacit::Method::gossip_pga(), {.steps = 1000});
+//   session.bind(parameters, gradients);
+//   session.start();
+//   for (each batch) {
+//     ... compute the loss and the gradients ...
+//     session.step(loss, lr, [&] { ... update the parameters ... });
+//   }
+//   session.end();
 #pragma once
 
-#include <initializer_list>
+#include <cstdio>
+#include <filesystem>
 #include <memory>
-#include <stdexcept>
+#include <span>
 #include <string>
-#include <utility>
-#include <vector>
 
-#include "tacit/tacit.h"
+#include "tacit/method.h"
 
 namespace tacit {
+inline namespace api {
 
-// A failure of a Session. tacit.h lists the failures after which the session remains usable.
-class SessionError : public std::runtime_error {
- public:
-  SessionError(tacit_status status, const char* message) : std::runtime_error(message), status_(status) {}
-  [[nodiscard]] tacit_status status() const { return status_; }
-
- private:
-  tacit_status status_;
+// tacit_set describes these. Zero or an empty value selects the default.
+struct SessionOptions {
+  long steps = 0;
+  long steps_per_epoch = 0;
+  long batch_size = 0;
+  std::string backend = {};
+  int min_ranks = 0;
+  double timeout_s = 0;
+  std::filesystem::path output_dir = {};
+  long log_every = 0;
+  bool adaptive_optimizer = false;
 };
 
-// One rank of a training job. Methods throw SessionError. See tacit.h for the full contracts.
+// Functions throw Error, and print warnings; tacit.h has their full contracts. Only one thread at a time may
+// use a session. Destroying one that has started but not ended fails the other ranks with an error that names
+// this one.
 class Session {
  public:
-  using Setting = std::pair<std::string, std::string>;
-
-  // See tacit_open for `method` and tacit_set for `settings`.
-  explicit Session(const std::string& method = "auto", std::initializer_list<Setting> settings = {}) {
+  explicit Session(const Method& method = Method::automatic(), const SessionOptions& options = {}) {
     tacit_session* session = nullptr;
-    check(tacit_open(method.c_str(), &session));
+    Error::check(tacit_open(method.text().c_str(), &session));
     session_.reset(session);
-    for (const auto& [key, value] : settings) check(tacit_set(get(), key.c_str(), value.c_str()));
+    set("steps", std::to_string(options.steps));
+    set("steps_per_epoch", std::to_string(options.steps_per_epoch));
+    set("batch_size", std::to_string(options.batch_size));
+    set("backend", options.backend);
+    set("min_ranks", std::to_string(options.min_ranks));
+    if (options.timeout_s != 0) set("timeout_s", std::to_string(options.timeout_s));
+    set("output_dir", options.output_dir.string());
+    set("log_every", std::to_string(options.log_every));
+    set("adaptive_optimizer", options.adaptive_optimizer ? "1" : "0");
   }
 
-  // Binds tensors, which the caller continues to own. Call it again if they move.
-  void bind(tacit_role role, const std::vector<tacit_tensor>& tensors, int index = 0) {
-    check(tacit_bind(get(), role, index, tensors.data(), tensors.size()));
+  // Sets any other setting of tacit_set, before start().
+  void set(const std::string& key, const std::string& value) {
+    Error::check(tacit_set(handle(), key.c_str(), value.c_str()));
   }
-  // Connects to the other ranks and copies rank 0's model to all of them.
-  void start() { check(tacit_start(get())); }
 
+  // Binds a model that is one vector. The caller continues to own it, and must bind it again if it moves.
+  // Methods that exchange only models need no gradients.
+  void bind(std::span<float> parameters, std::span<float> gradients = {}) {
+    const auto tensor = [](std::span<float> values) {
+      return std::array{tacit_tensor{"parameters", values.data(), 1, values.size(), TACIT_FLOAT32}};
+    };
+    bind(TACIT_PARAMETERS, tensor(parameters));
+    if (!gradients.empty()) bind(TACIT_GRADIENTS, tensor(gradients));
+  }
+  // Binds any number of tensors, of any floating-point type.
+  void bind(tacit_role role, std::span<const tacit_tensor> tensors, int index = 0) {
+    Error::check(tacit_bind(handle(), role, index, tensors.data(), tensors.size()));
+  }
+
+  // Connects to the other ranks and copies rank 0's model to all of them. Collective.
+  void start() { check(tacit_start(handle())); }
   // Declares each parameter tensor's decoupled weight decay, as in AdamW. Call it after start().
-  void set_weight_decay(const std::vector<double>& decays) {
-    check(tacit_set_weight_decay(get(), decays.data(), decays.size()));
+  void set_weight_decay(std::span<const double> decays) {
+    Error::check(tacit_set_weight_decay(handle(), decays.data(), decays.size()));
   }
 
-  [[nodiscard]] int rank() const { return tacit_rank(get()); }
-  [[nodiscard]] int size() const { return tacit_size(get()); }
+  [[nodiscard]] int rank() const { return tacit_rank(handle()); }
+  [[nodiscard]] int size() const { return tacit_size(handle()); }
   // Returns a number that increases with each membership change, after which rank and size may differ.
-  [[nodiscard]] int generation() const { return tacit_generation(get()); }
+  [[nodiscard]] int generation() const { return tacit_generation(handle()); }
+  // Returns this rank's counters, without communication. After start() or load(), continue from its `step`.
+  [[nodiscard]] Record stats() const {
+    Record record{};
+    Error::check(tacit_progress(handle(), &record));
+    return record;
+  }
 
-  // Runs one step after the gradients have been computed. Calls `update` to update the parameters, unless
-  // the step is skipped. `valid` = false excludes this rank's batch.
+  // Takes a step after the gradients have been computed. Calls `update` to update the parameters, unless the
+  // step is skipped. `is_valid` = false excludes this rank's batch.
+  //
+  // If `update` throws, the session closes, so that a partial update cannot reach the other ranks.
   template <class Update>
-  void step(double loss, double lr, const Update& update, bool valid = true) {
-    if (check(tacit_begin_step(get(), loss, lr, valid ? 1 : 0)) == TACIT_UPDATE_SKIP) return;
-    update();
-    check(tacit_end_step(get()));
+  void step(double loss, double lr, Update&& update, bool is_valid = true) {
+    if (Error::check(tacit_begin_step(handle(), loss, lr, is_valid ? 1 : 0)) == TACIT_UPDATE_SKIP) return;
+    try {
+      std::forward<Update>(update)();
+    } catch (...) {
+      session_.reset();
+      throw;
+    }
+    check(tacit_end_step(handle()));
   }
-  // Calls `body` while the bound model holds the average over all ranks. Collective.
-  template <class Body>
-  void averaged(const Body& body) {
-    check(tacit_average_model(get()));
-    body();
-    check(tacit_restore_model(get()));
-  }
-  // Reports that this rank has no more batches, and blocks until all ranks have done so.
-  void end() { check(tacit_end(get())); }
 
-  // Returns the handle for use with the C API. The Session keeps ownership.
-  [[nodiscard]] tacit_session* get() const { return session_.get(); }
+  // Calls `body` while the bound model holds the average over all ranks, and returns its result. The rank's
+  // own model returns even if `body` throws. Collective.
+  template <class Body>
+  auto averaged(Body&& body) {
+    Error::check(tacit_average_model(handle()));
+    const auto call = [&] {
+      try {
+        return std::forward<Body>(body)();
+      } catch (...) {
+        if (session_) tacit_restore_model(handle());  // any failure recurs in the next call
+        throw;
+      }
+    };
+    if constexpr (std::is_void_v<decltype(call())>) {
+      call();
+      Error::check(tacit_restore_model(handle()));
+    } else {
+      auto result = call();
+      Error::check(tacit_restore_model(handle()));
+      return result;
+    }
+  }
+
+  // Replaces a file with this rank's state, which includes its parameters but not the optimizer's state.
+  void save(const std::filesystem::path& path) { Error::check(tacit_save(handle(), path.c_str())); }
+  // Loads what this rank or rank 0 has saved. If any rank's file is unusable, all throw and keep their state.
+  // Collective.
+  void load(const std::filesystem::path& path) { Error::check(tacit_load(handle(), path.c_str())); }
+
+  // Reports that this rank has no more batches, and blocks until all have. They then hold the same model.
+  void end() { check(tacit_end(handle())); }
+
+  // Returns the handle for the C API. The Session keeps ownership.
+  [[nodiscard]] tacit_session* handle() const {
+    if (!session_)
+      throw Error(TACIT_ERROR_CALL_ORDER, "the session has been moved, or closed by a failed update");
+    return session_.get();
+  }
 
  private:
-  static int check(int result) {
-    if (result < 0) throw SessionError(static_cast<tacit_status>(result), tacit_last_error());
-    return result;
+  // Also prints any new warnings.
+  void check(int result) {
+    Error::check(result);
+    for (; warnings_ < tacit_warning_count(handle()); ++warnings_)
+      std::fprintf(stderr, "tacit: warning: %s\n", tacit_warning(handle(), warnings_));
   }
 
+  int warnings_ = 0;  // that have been printed
   std::unique_ptr<tacit_session, void (*)(tacit_session*)> session_{nullptr, tacit_close};
 };
 
+}  // namespace api
 }  // namespace tacit

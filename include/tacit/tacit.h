@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 16
+#define TACIT_ABI 17
 
 typedef struct tacit_session tacit_session;
 
@@ -116,6 +116,18 @@ typedef enum tacit_method_flag {
   TACIT_METHOD_EQUAL_WEIGHTS = 32   /* it accepts the setting `equal_weights` */
 } tacit_method_flag;
 
+/* The state of a run after a step. Unknown values are NaN. */
+typedef struct tacit_record {
+  long step;             /* completed steps */
+  long period;           /* between global averages, or 0 if none will follow */
+  long averages;         /* so far */
+  double time_s, wait_s; /* since the start, and the part of it spent waiting for messages */
+  double bytes;          /* sent by a node */
+  double train_loss;     /* the mean since the previous record */
+  double loss;           /* of the averaged model */
+  double consensus_distance;
+} tacit_record;
+
 /* ---- Library ---- */
 
 /* Returns the TACIT_ABI with which the library was built. */
@@ -127,11 +139,11 @@ const char* tacit_last_error(void);
 
 /* ---- Setup ---- */
 
-/* Creates a session and stores it in `*session`, or null on failure. `method` is a recipe's name (`tacit list
- * recipes`), the path of a .toml file, TOML text, or null for "auto". Returns a tacit_status. */
+/* Creates a session and stores it in `*session`, or null on failure. `method` is written as on the command
+ * line, such as "gossip-pga(period=8, topology=ring)", or is null for "auto". Returns a tacit_status. */
 int tacit_open(const char* method, tacit_session** session);
 
-/* Sets a recipe key (`tacit list keys`) or one of the following, before tacit_start. Returns a tacit_status.
+/* Sets one of the following, before tacit_start. Returns a tacit_status.
  *
  *   backend              Backend spec, as in `tacit run --backend`. Default: chosen from the launcher.
  *   steps                Planned number of steps. Some schedules require it.
@@ -148,11 +160,11 @@ int tacit_open(const char* method, tacit_session** session);
  *   equal_weights        1 if all ranks must compute their gradients at the same weights, as for a loss over
  *                        features that they exchange. `auto` then waits for a round after every step.
  *   optimizers_differ    1 if the ranks' optimizers have different states, as after an earlier session.
- * `auto` then never averages gradients, which would not keep the weights equal. embeddings           Names of
- * the parameters whose rows are looked up, as by token; one per line. guard                0 accepts
- * non-finite and outlier updates. threads              Threads that compress and apply updates in host
- * memory. Default: 1. require.NAME         Any text that must be equal on all ranks, such as a checksum of
- * frozen weights.
+ *                        `auto` then never averages gradients, which would not keep the weights equal.
+ *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
+ *   guard                0 accepts non-finite and outlier updates.
+ *   threads              Threads that compress and apply updates in host memory. Default: 1.
+ *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
  */
 int tacit_set(tacit_session* session, const char* key, const char* value);
 
@@ -195,8 +207,13 @@ int tacit_step_flags(const tacit_session* session);
  * of "warnings". With `auto`, "plan" has the current "period", the "bits" per parameter of a message, and
  * "step_ratio", the predicted steps relative to synchronous training. Returns a tacit_status. */
 int tacit_stats(tacit_session* session, const char** json);
+/* Stores this rank's current counters. The losses and the consensus distance are unknown. Returns a
+ * tacit_status. */
+int tacit_progress(tacit_session* session, tacit_record* record);
 /* Returns the length of the list of warnings in tacit_stats. */
 int tacit_warning_count(const tacit_session* session);
+/* Returns an element of that list, which is valid until the next call on the session, or null. */
+const char* tacit_warning(const tacit_session* session, int index);
 
 /* ---- Training steps ---- */
 
@@ -283,6 +300,31 @@ int tacit_exit_barrier(tacit_session* session, double timeout_s);
 /* Frees the session, which may be null. If it was started but not ended, the run is aborted, and the other
  * ranks fail with an error that names this rank. */
 void tacit_close(tacit_session* session);
+
+/* ---- Simulation ---- */
+
+/* A run of many nodes on the calling thread. A callback returns 0, or else ends the run. */
+typedef struct tacit_simulation {
+  const char* method;     /* as for tacit_open */
+  const char* optimizer;  /* such as "sgd(lr=0.1, momentum=0.9)", or null for the method's own */
+  const char* backend;    /* such as "sim(nodes=100, gbit_per_s=1, step_ms=10)" */
+  const char* output_dir; /* for the files that `tacit run` writes, or null */
+  long steps, steps_per_epoch, log_every; /* the last two may be 0 */
+  long seed;                              /* of codecs and topologies */
+  float* parameters;                      /* the initial model, which becomes the final averaged one */
+  size_t size;
+  void* user;
+  /* Stores the gradient and the loss of a node's batch in a step. */
+  int (*gradient)(void* user, int node, long step, const float* x, float* gradient, double* loss);
+  /* Stores the loss of the averaged model, for each record. Optional. */
+  int (*evaluate)(void* user, const float* x, double* loss);
+  /* Receives each record, with means over the nodes and simulated times. Optional. */
+  int (*record)(void* user, const tacit_record* record);
+} tacit_simulation;
+
+/* Runs a simulation, and prints any warnings. A build with TACIT_TOOLS=OFF lacks this function. Returns a
+ * tacit_status. */
+int tacit_simulate(const tacit_simulation* simulation);
 
 #ifdef __cplusplus
 }

@@ -8,18 +8,16 @@ import ctypes
 import json
 import math
 import os
-import subprocess
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from . import _methods
 from ._errors import Error, warn
 from ._ffi import _arrays, _callbacks, _native
 from ._ffi._job import Job
+from ._ffi._log import write_report
 from ._ffi._native import GradientMode, MethodFlag, Role, Status, StepFlag, check, library
-from ._methods import MethodLike
 
 # How long a process that exits without end() waits for idle ranks to do the same.
 _EXIT_TIMEOUT_S = 5.0
@@ -29,7 +27,7 @@ class Session:
     """One rank of a job, for a training loop that updates writable arrays in place.
 
     ```python
-    session = tacit.Session(tacit.LocalSGD(period=8))
+    session = tacit.Session("local(period=8)")
     session.bind(tacit.Role.PARAMETERS, {"w": w})
     session.start()
     for batch in batches:
@@ -44,8 +42,8 @@ class Session:
     of None selects its default.
 
     Args:
-        method: The training method. Many methods, including the default, also require bound
-            gradients.
+        method: As on the command line, such as "gossip-pga(period=8, topology=ring)" or the path of
+            a recipe. Many methods, including the default, also require bound gradients.
         steps: Planned number of steps, which some schedules need. Training may continue beyond it.
         steps_per_epoch: Steps per epoch, which some schedules need.
         batch_size: This rank's batch size, which is its weight in averages.
@@ -73,7 +71,7 @@ class Session:
 
     def __init__(
         self,
-        method: MethodLike = "auto",
+        method: str | os.PathLike[str] = "auto",
         *,
         steps: int | None = None,
         steps_per_epoch: int | None = None,
@@ -96,28 +94,27 @@ class Session:
         self._warn: Callable[[str], None] = warn
         self._warnings_logged = 0
         self._output_dir = os.path.abspath(output_dir) if output_dir else None
-        base, keys = _methods.resolve("auto" if method is None else method)
         self._pointer = ctypes.c_void_p()
-        check(library.tacit_open(os.fsencode(base), ctypes.byref(self._pointer)))
+        check(library.tacit_open(os.fsencode(method), ctypes.byref(self._pointer)))
         self._finalizer = weakref.finalize(self, library.tacit_close, self._pointer)
         self._finalizer.atexit = False
-        keys.update(
-            steps=steps,
-            steps_per_epoch=steps_per_epoch,
-            batch_size=batch_size,
-            backend=backend,
-            min_ranks=min_ranks,
-            timeout_s=timeout_s,
-            guard=int(guard),
-            threads=threads,
-            output_dir=self._output_dir,
-            log_every=log_every,
-            resumed_step=resumed_step,
-            state_count=state_count,
-            adaptive_optimizer=int(adaptive_optimizer),
-            embeddings="\n".join(embeddings),
-        )
-        self._set(keys)
+        settings = {
+            "steps": steps,
+            "steps_per_epoch": steps_per_epoch,
+            "batch_size": batch_size,
+            "backend": backend,
+            "min_ranks": min_ranks,
+            "timeout_s": timeout_s,
+            "guard": int(guard),
+            "threads": threads,
+            "output_dir": self._output_dir,
+            "log_every": log_every,
+            "resumed_step": resumed_step,
+            "state_count": state_count,
+            "adaptive_optimizer": int(adaptive_optimizer),
+            "embeddings": "\n".join(embeddings),
+        }
+        self._set(settings)
 
     @property
     def active(self) -> bool:
@@ -164,6 +161,18 @@ class Session:
         text = ctypes.c_char_p()
         check(library.tacit_stats(self._handle, ctypes.byref(text)))
         return dict(json.loads(text.value or b"{}"))
+
+    def progress(self) -> dict[str, float]:
+        """Return this rank's current counters, without communication.
+
+        Returns:
+            The completed "step", the "period" and the number of "averages", the "bytes" that this
+                rank has sent, and its "time_s" and "wait_s".
+        """
+        record = _native.Record()
+        check(library.tacit_progress(self._handle, ctypes.byref(record)))
+        names = "step", "period", "averages", "bytes", "time_s", "wait_s"
+        return {name: getattr(record, name) for name in names}
 
     def bind(
         self, role: Role, arrays: Mapping[str, object] | Iterable[object], index: int = 0
@@ -356,10 +365,10 @@ class Session:
             result = function(handle, *arguments)
             self._failed |= result < 0 and result not in (Status.CALL_ORDER, Status.IO)
             check(result)
-        if library.tacit_warning_count(handle) > self._warnings_logged:
-            for message in self.stats()["warnings"][self._warnings_logged :]:
-                self._warnings_logged += 1
-                self._warn(message)
+        while self._warnings_logged < library.tacit_warning_count(handle):
+            message = library.tacit_warning(handle, self._warnings_logged)
+            self._warnings_logged += 1
+            self._warn(message.decode(errors="replace"))
         return result
 
     def _bind_tensors(self, role: Role, tensors: list[_native.Tensor], index: int) -> None:
@@ -413,27 +422,13 @@ class Session:
             self.close()
 
 
-def method_flags(method: MethodLike, steps_per_epoch: int | None = None) -> MethodFlag:
+def method_flags(method: str, steps_per_epoch: int | None = None) -> MethodFlag:
     with contextlib.closing(Session(method, steps_per_epoch=steps_per_epoch)) as session:
         return MethodFlag(check(library.tacit_method_flags(session._handle)))
 
 
 def _write_report(directory: str) -> None:
-    program = (
-        _native.PROGRAM if _native.PROGRAM.exists() else os.environ.get("TACIT_PROGRAM", "tacit")
-    )
     try:
-        subprocess.run(
-            [program, "report", directory],
-            check=True,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            stdin=subprocess.DEVNULL,
-            timeout=300,
-        )
-    except (OSError, subprocess.SubprocessError) as error:
-        warn(
-            f"could not write the report; run `tacit report {directory}`: "
-            f"{getattr(error, 'stderr', None) or error}"
-        )
+        write_report([directory], os.path.join(directory, "report.html"))
+    except Error as error:
+        warn(str(error))

@@ -41,14 +41,8 @@ from .torch._sync._sharded import ShardedState
 
 
 def sparse(codec: str, rescale: str = "none") -> str:
-    """Return a recipe with the rounds of `auto`, and fixed settings."""
-    return f"""
-        schedule = "every(1)"
-        global_codec = "{codec}"
-        delay = 1
-        delay_correction = "lookahead"
-        rescale = "{rescale}"
-    """
+    """Return a method with the rounds of `auto`, and fixed settings."""
+    return f"auto(schedule=every(1), global_codec={codec}, rescale={rescale})"
 
 
 FORMATS = {
@@ -58,7 +52,7 @@ FORMATS = {
 # Each has a method, and whether only `averaged_model` gives its mean.
 AVERAGES = {
     "gradient average": ("parallel", False),
-    "model average": ('schedule = "every(1)"\n', False),
+    "model average": ("local(period=1)", False),
     "sparse average": (sparse("sparse(density=1)"), True),
 }
 TRAININGS = {"auto": False, "auto with FSDP2": True}

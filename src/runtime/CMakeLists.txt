@@ -4,7 +4,14 @@ list(FILTER sources EXCLUDE REGEX "/no_mpi.cpp$")
 add_library(tacit_runtime STATIC ${sources})
 configure_tacit_target(tacit_runtime)
 embed_toml(tacit_runtime recipes method/recipe.h tacit BuiltinRecipe library)
+# python_rule.cpp includes the server as a string literal.
+set(rule_server ${CMAKE_CURRENT_SOURCE_DIR}/algorithms/schedule/rule_server.py)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${rule_server})
+file(READ ${rule_server} rule_server_text)
+file(CONFIGURE OUTPUT generated/rule_server.inc CONTENT "R\"python(@rule_server_text@)python\"\n" @ONLY)
+target_include_directories(tacit_runtime PRIVATE ${CMAKE_CURRENT_BINARY_DIR}/generated)
 target_include_directories(tacit_runtime PUBLIC ${CMAKE_CURRENT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
+target_link_libraries(tacit_runtime PRIVATE ${CMAKE_DL_LIBS})
 optimize_kernels()
 if(TACIT_BATCHES)
   set_property(SOURCE backends/tcp/sockets.cpp PROPERTY SKIP_PRECOMPILE_HEADERS ON)
@@ -26,7 +33,7 @@ configure_tacit_target(tacit_mpi)
 target_include_directories(tacit_mpi PRIVATE ${CMAKE_CURRENT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
 target_sources(tacit_runtime PRIVATE $<TARGET_OBJECTS:tacit_mpi>)
 
-# The C API: the only installed library. --no-undefined makes a reference to a tool a link error.
+# The only installed library, which users link as tacit::tacit.
 file(GLOB capi_sources CONFIGURE_DEPENDS capi/*.cpp)
 add_library(tacit_c SHARED ${capi_sources})
 compile_in_batches(tacit_c "^$")
@@ -41,7 +48,8 @@ set(c_header ${PROJECT_SOURCE_DIR}/include/tacit/tacit.h)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${c_header})
 file(STRINGS ${c_header} abi_definition REGEX "^#define TACIT_ABI ")
 string(REGEX MATCH "[0-9]+" abi "${abi_definition}")
-set_target_properties(tacit_c PROPERTIES SOVERSION ${abi} LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
+target_compile_features(tacit_c INTERFACE cxx_std_20)
+set_target_properties(tacit_c PROPERTIES EXPORT_NAME tacit SOVERSION ${abi} LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/capi/symbols.map
   LIBRARY_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/src)
 
 include(CMakePackageConfigHelpers)

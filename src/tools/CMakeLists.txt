@@ -8,6 +8,11 @@ target_include_directories(tacit_tasks PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(tacit_tasks PUBLIC tacit_runtime PRIVATE ZLIB::ZLIB ${CMAKE_DL_LIBS})
 optimize_kernels()
 
+# The simulator's part of the installed library. Its other sources cannot include the tools' headers.
+add_library(tacit_simulation OBJECT library/simulate.cpp)
+target_link_libraries(tacit_simulation PRIVATE tacit_tasks)
+target_link_libraries(tacit_c PRIVATE tacit_simulation tacit_tasks)
+
 # No training step runs the remaining code, so it is optimized less to shorten the build.
 set(light_optimization $<$<CONFIG:Release>:-O1>)
 if(TACIT_SANITIZE)
@@ -38,7 +43,7 @@ if(TORCH_FOUND)
   add_library(tacit_torch MODULE ${torch_sources} ../runtime/base/error.cpp)
   compile_in_batches(tacit_torch "/conv_pool.cpp$")
   set_source_files_properties(models/torch/conv_pool.cpp PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Release>:-O3>)
-  target_include_directories(tacit_torch PRIVATE . ../runtime)
+  target_include_directories(tacit_torch PRIVATE . ../runtime ${PROJECT_SOURCE_DIR}/include)
   target_include_directories(tacit_torch SYSTEM PRIVATE ${TORCH_INCLUDE} ${TORCH_INCLUDE}/torch/csrc/api/include)
   target_compile_definitions(tacit_torch PRIVATE TACIT_VERSION="${PROJECT_VERSION}")
   target_link_libraries(tacit_torch PRIVATE fmt::fmt ${HWY_LIBRARY} ${TORCH_LIBRARY} ${C10_LIBRARY} tacit_flags)

@@ -77,7 +77,7 @@ void expect_all_to_fail_with(const std::vector<ProcessResult>& all, const std::v
 TEST(TcpFaults, RecipeMismatchIsReportedByKeyOnAllRanks) {
   Job job(endless({}), 3);
   RunOptions other;
-  other.more = {"--schedule", "every(7)"};
+  other.method = "gossip(schedule=every(7))";
   job.set_command(2, endless(other));
   job.start();
   expect_all_to_fail_with(job.finish(30), {"schedule", "every(7)", "rank 2"});

@@ -83,8 +83,7 @@ void on_three_ranks(MessageQueues& queues, const char* method, const Body& body)
 
 TEST(NetworkCallbacks, TrainOneModelTowardTheMeanOfTheTargets) {
   const char* lookahead =
-      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1)'\ndelay = 1\n"
-      "delay_correction = 'lookahead'";
+      "custom(schedule=every(1), global_codec=sparse(density=1), delay=1, delay_correction=lookahead)";
   for (const char* method :
        {"gossip-pga", "local", "adpsgd", "bf16", "int8", "sgp-push", lookahead, "auto"}) {
     MessageQueues queues;
@@ -101,8 +100,8 @@ TEST(NetworkCallbacks, TrainOneModelTowardTheMeanOfTheTargets) {
 
 TEST(NetworkCallbacks, DeclaredWeightDecayIsNotScaled) {
   const char* method =
-      "schedule = 'every(1)'\nglobal_codec = 'sparse(density=1)'\ndelay = 1\n"
-      "delay_correction = 'lookahead'\nrescale = 'adaptive'";
+      "custom(schedule=every(1), global_codec=sparse(density=1), delay=1, delay_correction=lookahead, "
+      "rescale=adaptive)";
   constexpr int steps = 100;
   constexpr double lr = 0.1, decay = 0.1;
   MessageQueues queues;
@@ -172,7 +171,7 @@ TEST(StorageCallbacks, FailureIsReportedAsACallbackError) {
 TEST(CapiSteps, AcceptAZeroLearningRateAndReportStatsDuringAnAsyncEnd) {
   MessageQueues queues;
   ThreadNetwork network{queues, 0, 1};
-  const CapiRank run("topology = \"none\"");
+  const CapiRank run("custom");
   ASSERT_EQ(network.attach(run.session), TACIT_OK);
   ASSERT_EQ(tacit_set(run.session, "log_every", "1"), TACIT_OK);
   ASSERT_EQ(tacit_start(run.session), TACIT_OK) << tacit_last_error();

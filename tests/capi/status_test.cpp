@@ -13,7 +13,6 @@
 
 #include "capi/rank.h"
 #include "process.h"
-#include "tacit/session.h"
 #include "temp_directory.h"
 
 namespace tacit::test::status_test {
@@ -131,16 +130,6 @@ TEST(CapiStatus, MissingLossIsAnInvalidArgument) {
   ASSERT_EQ(tacit_start(run.session), TACIT_OK) << tacit_last_error();
   const double unknown_loss = std::numeric_limits<double>::quiet_NaN();
   EXPECT_EQ(tacit_begin_step(run.session, unknown_loss, 0.1, 1), TACIT_ERROR_INVALID_ARGUMENT);
-}
-
-TEST(CapiStatus, SessionErrorCarriesTheStatus) {
-  Session session;
-  try {
-    session.end();
-    ADD_FAILURE();
-  } catch (const SessionError& error) {
-    EXPECT_EQ(error.status(), TACIT_ERROR_CALL_ORDER);
-  }
 }
 
 TEST(CapiStatusOverTcp, SuccessIsOk) {

@@ -61,17 +61,28 @@ TEST(Run, PrintsOneJsonDocument) {
   EXPECT_EQ(summary["averaged_fraction"], 10.0 / 60);
 }
 
-TEST(Run, FlagsOverrideTheRecipe) {
+TEST(Run, ArgumentsOverrideTheRecipe) {
   const Program tacit;
   const json plan =
-      json::parse(tacit(with({"run", "--method", "local", "--delay", "2", "--period", "5", "--lr", "0.25",
-                              "--stop-check-every", "32", "--dry-run", "--json"},
+      json::parse(tacit(with({"run", "--method", "local(delay=2, period=5, stop_check_every=32)", "--lr",
+                              "0.25", "--dry-run", "--json"},
                              small))
                       .out);
   EXPECT_EQ(plan["recipe"]["delay"], 2);
   EXPECT_EQ(plan["recipe"]["stop_check_every"], 32);
   EXPECT_EQ(plan["recipe"]["schedule"], "every(5)");
   EXPECT_EQ(plan["recipe"]["inner"], "sgd(lr=0.25)");
+}
+
+TEST(Run, TheLearningRateAppliesUnlessTheMethodHasItsOwn) {
+  const Program tacit;
+  const auto inner_of = [&](const std::string& method) {
+    const auto args = with({"run", "--method", method, "--lr", "0.25", "--dry-run", "--json"}, small);
+    return json::parse(tacit(args).out)["recipe"]["inner"];
+  };
+  EXPECT_EQ(inner_of("local(inner=adamw)"), "adamw(lr=0.25)");
+  EXPECT_EQ(inner_of("local(inner=adamw(0.5))"), "adamw(0.5)");
+  EXPECT_EQ(inner_of("local(lr=0.5)"), "sgd(lr=0.5)");
 }
 
 TEST(Run, DryRunReportsCostAndWritesNothing) {
@@ -218,6 +229,12 @@ TEST(Compare, TunesEveryMethodOnTheSameGrid) {
   for (const json& method : document["methods"]) EXPECT_GE(method["tuned"]["trials"].size(), 3U);
 }
 
+TEST(Compare, TunesAParameterOfAnyComponent) {
+  const Program tacit;
+  const auto args = with({"compare", "local", "--tune", "period=2..8x3", "--json"}, small);
+  EXPECT_GE(json::parse(tacit(args).out)["methods"][0]["tuned"]["trials"].size(), 3U);
+}
+
 TEST(Compare, RepeatsWithSeveralSeeds) {
   const Program tacit;
   const json document = json::parse(tacit(with({"compare", "local", "--seeds", "3", "--json"}, small)).out);
@@ -311,7 +328,7 @@ TEST(Help, IsPrintedWithoutArgumentsAndByHelpCommand) {
   const Program tacit;
   const std::string help = tacit({"--help"}).out, run_help = tacit({"run", "--help"}).out;
   EXPECT_THAT(help, HasSubstr("compare"));
-  EXPECT_THAT(run_help, HasSubstr("--topology"));
+  EXPECT_THAT(run_help, HasSubstr("--inner"));
   for (const auto& [args, text] : std::vector<std::pair<std::vector<std::string>, std::string>>{
            {{}, help}, {{"help"}, help}, {{"help", "run"}, run_help}}) {
     const ProcessResult result = tacit(args);
@@ -324,14 +341,16 @@ TEST(BadInput, IsRejectedWithOneLineError) {
   expect_rejected({"rnu"}, "did you mean 'run'?");
   expect_rejected({"help", "rnu"}, "did you mean 'run'?");
   expect_rejected({"run", "compare"}, "unexpected argument 'compare'");
-  expect_rejected({"run", "--topolgy", "ring"}, "did you mean '--topology'?");
-  expect_rejected({"run", "--topology", "rign"}, "did you mean 'ring'?");
+  expect_rejected({"run", "--methd", "local"}, "did you mean '--method'?");
+  expect_rejected({"compare", "local", "adpsgd", "--period", "8"}, "pass it to the method");
+  expect_rejected({"run", "--method", "gossip(topolgy=ring)"}, "did you mean 'topology'?");
+  expect_rejected({"run", "--method", "gossip(topology=rign)"}, "did you mean 'ring'?");
   expect_rejected({"run", "--method", "gosip"}, "did you mean 'gossip'?");
   expect_rejected({"run", "--steps", "many"}, "--steps");
   expect_rejected({"run", "--steps", "0"}, "at least 1");
-  expect_rejected({"run", "--delay", "soon"}, "integer");
+  expect_rejected({"run", "--method", "local(delay=soon)"}, "integer");
   expect_rejected({"run", "--nodes", "0"}, "nodes must be");
-  expect_rejected({"run", "--topology", "hypercube", "--nodes", "6"}, "power of two");
+  expect_rejected({"run", "--method", "gossip(topology=hypercube)", "--nodes", "6"}, "power of two");
   expect_rejected({"topology", "hypercube", "--nodes", "6"}, "power of two");
   expect_rejected({"run", "--until", "speed=3"}, "loss=0.2");
   expect_rejected({"compare", "--tune", "lrr=0.1..1x3"}, "did you mean 'lr'?");

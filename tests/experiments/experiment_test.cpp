@@ -218,7 +218,7 @@ TEST(Experiments, BuiltinFilesParse) {
   for (const auto& builtin : experiments::builtin_experiments()) {
     EXPECT_EQ(ExperimentRun::load_builtin(builtin.name).title, builtin.title());
   }
-  EXPECT_EQ(experiments::builtin_experiments().size(), 18U);
+  EXPECT_EQ(experiments::builtin_experiments().size(), 22U);
 }
 
 }  // namespace

@@ -7,8 +7,7 @@
 int main() {
   float weight = 0, gradient = 1;
   tacit::Session session;
-  session.bind(TACIT_PARAMETERS, {{"weight", &weight, 1, 1, TACIT_FLOAT32}});
-  session.bind(TACIT_GRADIENTS, {{"weight", &gradient, 1, 1, TACIT_FLOAT32}});
+  session.bind({&weight, 1}, {&gradient, 1});
   session.start();
   session.step(1, 0.5, [&] { weight -= 0.5F * gradient; });
   session.end();

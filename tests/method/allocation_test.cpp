@@ -46,9 +46,7 @@ TEST(Steps, DoNotAllocateAfterWarmup) {
 class SparseRounds {
  public:
   SparseRounds() {
-    tacit_open(
-        "schedule = \"every(1)\"\nglobal_codec = \"sparse\"\ndelay = 1\ndelay_correction = \"lookahead\"",
-        &session_);
+    tacit_open("auto(schedule=every(1), rescale=none)", &session_);
     const tacit_tensor parameters{"x", model.data(), 1, model.size(), TACIT_FLOAT32};
     tacit_bind(session_, TACIT_PARAMETERS, 0, &parameters, 1);
     tacit_set(session_, "threads", "3");

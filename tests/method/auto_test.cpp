@@ -420,11 +420,10 @@ TEST(Auto, SurvivesMembershipChanges) {
 // If the aborted message stayed in the model, it would become an update many times the usual length.
 TEST(Auto, DoesNotBackOffAfterLosingANode) {
   const TempDirectory directory;
-  const ProcessResult run =
-      Program()({"run", "--method", "auto", "--schedule", "every(1)", "--global-codec",
-                 "sparse(density=0.01)", "--task", "quadratic(dim=4000)", "--inner", "adamw(lr=0.003)",
-                 "--backend", "sim(nodes=4, failure_prob=0.003, rejoin_prob=0, min_ranks=1, seed=1)",
-                 "--steps", "41", "--save-every", "40", "--out", directory.path().string()});
+  const ProcessResult run = Program()(
+      {"run", "--method", "auto(schedule=every(1), density=0.01)", "--task", "quadratic(dim=4000)", "--inner",
+       "adamw(lr=0.003)", "--backend", "sim(nodes=4, failure_prob=0.003, rejoin_prob=0, min_ranks=1, seed=1)",
+       "--steps", "41", "--save-every", "40", "--out", directory.path().string()});
   ASSERT_EQ(run.code, 0) << run.err;
   const Checkpoint checkpoint = find_checkpoint(directory.path());
   ASSERT_TRUE(std::filesystem::exists(checkpoint.state_path(2)));

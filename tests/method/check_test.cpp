@@ -201,15 +201,5 @@ TEST(Recipe, RoundTripsThroughPrintAndParse) {
   }
 }
 
-TEST(Recipe, DistinguishesInlineTextFromNamesAndPaths) {
-  const TempDirectory folder;
-  EXPECT_FALSE(is_recipe_text("gossip-pga"));
-  EXPECT_FALSE(is_recipe_text("runs/rate=0.1/recipe.toml"));
-  EXPECT_FALSE(is_recipe_text(folder.write("rate=0.1", "")));
-  EXPECT_TRUE(is_recipe_text("topology = \"file(path=ring.txt)\""));
-  EXPECT_TRUE(is_recipe_text("delay = 0  # see\nstop_check_every = 4  # and mine.toml"));
-  EXPECT_TRUE(is_recipe_text("description = \"" + std::string(5000, 'a') + "\""));
-}
-
 }  // namespace
 }  // namespace tacit::check_test

@@ -28,7 +28,7 @@ TEST(Plan, RecommendsParallelSgdOnlyOnFastNetwork) {
   EXPECT_GT(slow["recommendation"]["predicted_speedup"], 1.5);
   const json fast = run_plan({"local", "--gbit", "100", "-n", "8", "--step-ms", "50", "--pilot", "60"});
   EXPECT_EQ(fast["recommendation"]["recipe"], "parallel");
-  EXPECT_THAT(fast["recommendation"]["flags"], HasSubstr("--gradients 'dense"))
+  EXPECT_THAT(fast["recommendation"]["method"], HasSubstr("parallel(gradients=dense"))
       << "casts cost more than they save";
 }
 

@@ -128,7 +128,7 @@ TEST(Planner, FitsPeriodAndTopologyToTheNetwork) {
   const Planner slow(make_scenario("nodes=8, gbit_per_s=0.1, step_ms=5", 1.1));
   const auto tuned = tune_recipe(slow, Recipe{}.inner);
   ASSERT_TRUE(tuned);
-  EXPECT_EQ(tuned->flags, "--schedule 'every(64)' --delay 3 --global-codec bf16");
+  EXPECT_EQ(tuned->arguments, "schedule=every(64), delay=3, global_codec=bf16");
   EXPECT_FALSE(
       tune_recipe(Planner(make_scenario("nodes=8, gbit_per_s=100, step_ms=50", 1.1)), Recipe{}.inner));
 }

@@ -183,7 +183,7 @@ TEST(EveryTopology, RejectsNonPositiveNodeCount) {
 TEST(EveryTopology, IsStaticExactlyIfPeriodIsOne) {
   for_all_graphs([](const Topology& topology, const Graph& graph, int nodes) {
     if (nodes > 2) {
-      EXPECT_EQ(topology.is_static(), graph.period() == 1);
+      EXPECT_EQ(topology.is_static(nodes), graph.period() == 1);
     }
     if (graph.period() > 0) {
       EXPECT_EQ(dense(graph, 1, nodes), dense(graph, 1 + 3 * graph.period(), nodes));

@@ -27,13 +27,16 @@ def test_the_library_exports_exactly_the_declared_functions():
     symbols = subprocess.check_output(
         ["nm", "-D", "--defined-only", os.environ["TACIT_LIBRARY"]], text=True
     )
-    assert {line.split()[-1] for line in symbols.splitlines()} == set(FUNCTIONS)
+    assert {line.split()[-1] for line in symbols.splitlines()} == {
+        *FUNCTIONS,
+        "tacit_add_extension",
+    }
 
 
 def test_python_declares_the_arguments_of_its_functions():
     for name, arguments in FUNCTIONS.items():
-        if name in ("tacit_set_network", "tacit_set_moment_callback"):  # Python does not call them
-            continue
+        if name in ("tacit_set_network", "tacit_set_moment_callback", "tacit_simulate"):
+            continue  # Python does not call them
         assert len(getattr(_native.library, name).argtypes or ()) == (
             arguments != "void"
         ) + arguments.count(","), name
@@ -61,6 +64,7 @@ def test_enums_match(name, mirror):
     "name, mirror",
     [
         ("tacit_tensor", _native.Tensor),
+        ("tacit_record", _native.Record),
         ("tacit_buffer", _callbacks.Buffer),
         ("tacit_range", _callbacks.Range),
         ("tacit_sparse_term", _callbacks.SparseTerm),

@@ -1,9 +1,7 @@
-"""The public API: method classes, arguments, exceptions, logging and `Session`."""
+"""The public API: methods, arguments, exceptions, logging and `Session`."""
 
 import array
-import dataclasses
 import inspect
-import json
 import os
 import re
 import socket
@@ -15,124 +13,24 @@ import pytest
 
 import job
 import tacit.torch
-from tacit import _methods
 from tacit._ffi import _arrays, _native
 from training import recorded_warnings
 
-# Each class with its recipe and another value for each of its fields.
-METHODS = {
-    tacit.Auto: (
-        "auto",
-        {"sensitivity": 0.001, "max_mbit_per_s": 1, "max_period": 1, "replay": "plans.jsonl"},
-    ),
-    tacit.Synchronous: ("parallel", {"compression": "int8"}),
-    tacit.LocalSGD: ("local", {"period": 7, "warmup_steps": 9, "delay": 2, "compression": "int8"}),
-    tacit.DiLoCo: (
-        "diloco",
-        {"period": 50, "outer_lr": 0.5, "outer_momentum": 0.5, "compression": "int8"},
-    ),
-    tacit.StreamingDiLoCo: (
-        "streaming-diloco",
-        {
-            "period": 40,
-            "outer_lr": 0.5,
-            "outer_momentum": 0.5,
-            "compression": "bf16",
-            "fragments": 2,
-            "delay": 2,
-            "merge": 0.25,
-        },
-    ),
-    tacit.SparseLoCo: ("sparseloco", {"period": 20, "k": 32, "error_decay": 0.5}),
-    tacit.GossipPGA: ("gossip-pga", {"period": 7, "topology": "ring"}),
-    tacit.GossipAGA: ("gossip-aga", {"initial_period": 3, "max_period": 4, "topology": "ring"}),
-    tacit.LUPA: ("lupa", {"initial_period": 8, "max_period": 16}),
-    tacit.ADPSGD: ("adpsgd", {"initial_period": 2, "max_period": 4}),
-    tacit.A2SGD: ("a2sgd", {"period": 8}),
-}
-
-
-def simulate(method, directory):
-    """Return the result of a deterministic run on a slow simulated network."""
-    base, keys = _methods.resolve(method)
-    flags = [
-        text for key, value in keys.items() for text in (f"--{key.replace('_', '-')}", str(value))
-    ]
-    done = subprocess.run(
-        [
-            job.PROGRAM,
-            "run",
-            "--method",
-            base,
-            *flags,
-            "--backend",
-            "sim(nodes=4, gbit_per_s=0.002)",
-            "--steps",
-            "520",
-            "--json",
-        ],
-        cwd=directory,
-        capture_output=True,
-        text=True,
-    )
-    assert done.returncode == 0, done.stderr
-    summary = json.loads(done.stdout)
-    return summary["loss"], summary["mb_sent"]
-
-
-@pytest.mark.parametrize("method", METHODS)
-def test_method_defaults_equal_the_recipe_and_each_field_takes_effect(method, tmp_path):
-    recipe, changes = METHODS[method]
-    (tmp_path / "plans.jsonl").write_text('{"type": "period", "step": 0, "to": 5, "bits": 1}')
-    assert set(changes) == {field.name for field in dataclasses.fields(method)}
-    default = simulate(method(), tmp_path)
-    assert default == simulate(recipe, tmp_path)
-    for name, value in changes.items():
-        assert simulate(method(**{name: value}), tmp_path) != default, name
-    tacit.Session(method(**changes)).close()
-
-
-def test_all_method_classes_are_tested():
-    exported = [getattr(tacit, name) for name in tacit.__all__]
-    assert {c for c in exported if isinstance(c, type) and issubclass(c, tacit.Method)} == {
-        tacit.Method,
-        tacit.Recipe,
-        *METHODS,
-    }
-
-
-def test_recipe_has_all_keys():
-    table = subprocess.run(
-        [job.PROGRAM, "list", "keys"], check=True, capture_output=True, text=True
-    ).stdout
-    keys = set(re.findall(r"^([a-z_]+) ", table, re.MULTILINE)) - {"key"}
-    assert keys == {field.name for field in dataclasses.fields(tacit.Recipe)} - {"base"}
-
-
-def test_recipe_overrides_its_base():
-    method = tacit.Recipe(tacit.LocalSGD(period=3, delay=1), delay=0, seed=5)
-    assert _methods.resolve(method) == (
-        "local",
-        {"schedule": "every(3)", "global_codec": "dense", "delay": 0, "seed": 5},
-    )
-
 
 def test_misspelled_and_positional_arguments_raise():
-    for call in (
-        lambda: tacit.LocalSGD(8),
-        lambda: tacit.DiLoCo(perod=8),
-        lambda: tacit.Session(min_rank=2),
-        lambda: tacit.Session(tacit.LocalSGD),
-    ):
-        with pytest.raises(TypeError):
-            call()
+    with pytest.raises(TypeError):
+        tacit.Session(min_rank=2)
+    with pytest.raises(TypeError):
+        tacit.Session("local", 2)
 
 
 def test_invalid_methods_raise_config_error():
     with pytest.raises(tacit.ConfigError, match="gossip-pga"):
         tacit.Session("gosip-pga")
     with pytest.raises(tacit.ConfigError, match="delay"):
-        tacit.Session(tacit.LocalSGD(delay=-1))
+        tacit.Session("local(delay=-1)")
+    with pytest.raises(tacit.ConfigError, match="its own optimizer"):
+        tacit.Session("local(lr=0.5)")
     with pytest.raises(tacit.ConfigError, match="dtype"):
         tacit.Session("local").bind(tacit.Role.PARAMETERS, [array.array("q", [1])])
 
@@ -166,7 +64,7 @@ def test_public_docstrings_describe_all_arguments():
 
 def test_session_trains_plain_arrays():
     weights = array.array("f", [1, 2, 3])
-    session = tacit.Session(tacit.LocalSGD(period=2))
+    session = tacit.Session("local(period=2)")
     session.bind(tacit.Role.PARAMETERS, {"x": weights})
     session.start()
     for _ in range(5):

@@ -164,7 +164,7 @@ def check(scenarios, machines, period, directory):
     launch.run_with_gloo(
         differential.record, sum(machines), **arguments, machines=machines, period=period
     )
-    flags = {"method": f'schedule = "every({period})"' if period else "parallel"}
+    flags = {"method": f"local(period={period})" if period else "parallel"}
     ranks = launch.attempt(differential.compare, machines, flags, **arguments)
     for rank, (outcome, result) in enumerate(zip(ranks, launch.results_of(ranks))):
         assert not [text for text in outcome["warnings"] if not re.search(EXPECTED_WARNINGS, text)]

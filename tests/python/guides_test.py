@@ -41,7 +41,7 @@ def read_blocks(*names):
     return blocks
 
 
-UNTESTED = read_blocks("ddp.md", "gpus.md", "experiments.md")
+UNTESTED = read_blocks("ddp.md", "gpus.md", "experiments.md", "extensions.md")
 # tests/hosts/docs_test.py and scripts/check-install cover the other blocks of these two.
 BLOCKS = UNTESTED | read_blocks("multi-node.md", "c-api.md")
 
@@ -181,10 +181,29 @@ def test_the_saved_model_is_the_average_of_the_ranks(command, code):
     torch.testing.assert_close(averaged, (first + second) / 2)
 
 
-@runs(command="plain_ddp.py")
+@runs(command="--mbit 2 examples/plain_ddp.py")
 def test_trial(command):
     os.symlink(ROOT / "examples", "examples")
-    assert re.search(r"tacit, 2 Mbit/s +15 ", shell(command))
+    assert re.search(r"auto +15 |epoch 2", shell(command))
+
+
+@runs(command="--method a2sgd")
+def test_trial_of_the_papers(command):
+    os.symlink(ROOT / "examples", "examples")
+    assert re.search(r"a2sgd +15 ", shell(command))
+
+
+@runs(simulation="cp examples/aga_rule.py", trial="--method gossip-aga \\\n  --method 'gossip(")
+def test_period_rule(simulation, trial):
+    os.symlink(ROOT / "examples", "examples")
+    assert len(re.findall(r"exponent=1\) +\d", shell(simulation + trial))) == 2
+
+
+@runs(commands="g++")
+def test_compiled_extension(commands):
+    for name in "examples", "include":
+        os.symlink(ROOT / name, name)
+    assert re.search(r"\.so\) +\d", shell(commands))
 
 
 @runs(secret="openssl", command="-m tacit.run")
@@ -226,6 +245,6 @@ def test_fine_tuning(commands):
     for name in ("train.txt", "valid.txt"):
         shutil.copy(__file__, name)
     os.symlink(ROOT / "examples", "examples")
-    assert "tacit, 200 Mbit/s" in shell(commands)
-    for run in ("ddp", "tacit"):
+    assert "DDP, 200 Mbit/s" in shell(commands)
+    for run in ("ddp", "auto"):
         GPT2LMHeadModel.from_pretrained(f"run-{run}/model")

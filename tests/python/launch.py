@@ -103,11 +103,10 @@ def call_in_group(script, arguments, device="cpu"):
     return job.call(script, arguments)
 
 
-def recipe(name, **keys):
-    """Return the text of a built-in recipe with other values for some keys."""
-    lines = (ROOT / "recipes" / f"{name}.toml").read_text().splitlines()
-    kept = [line for line in lines if line.partition(" =")[0] not in keys]
-    return "\n".join([*kept, *(f"{key} = {json.dumps(value)}" for key, value in keys.items())])
+def recipe(method, **keys):
+    """Return the spec string of a method with further arguments."""
+    arguments = ", ".join(f"{key}={value}" for key, value in keys.items())
+    return f"{method[:-1]}, {arguments})" if method.endswith(")") else f"{method}({arguments})"
 
 
 def planned(*plans, **keys):

@@ -363,7 +363,7 @@ def describe_site():
     ids=str,
 )
 def test_ddp_spans_the_ranks_of_a_site(machines, ranks_per_site, sites):
-    flags = {"method": 'schedule = "every(4)"', "ranks_per_site": ranks_per_site or []}
+    flags = {"method": "local(period=4)", "ranks_per_site": ranks_per_site or []}
     results = launch.results_of(launch.attempt(describe_site, machines, flags))
     for members, values, is_intercepted in results:
         assert [rank for rank, other in enumerate(results) if other[1] == values] == members
@@ -389,7 +389,7 @@ def run_under_torchrun(options, ranks_per_machine):
 
 
 def test_the_ranks_of_torchrun_need_no_other_launcher():
-    options = {"method": 'schedule = "every(3)"', "ranks_per_site": 1}
+    options = {"method": "local(period=3)", "ranks_per_site": 1}
     results = launch.results_of(
         job.run(run_under_torchrun, 4, options=options, ranks_per_machine=2)
     )

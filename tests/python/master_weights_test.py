@@ -53,7 +53,7 @@ def train(location):
 
 @pytest.mark.parametrize("location", ["state", "attributes"])
 def test_master_weights_are_averaged(location):
-    first, second = launch.run_nodes(train, 2, 'schedule = "every(4)"', location=location)
+    first, second = launch.run_nodes(train, 2, "local(period=4)", location=location)
     assert first[2] != second[2]
     assert all(first[step] == second[step] for step in (3, 4, 7, 8))
 
@@ -98,7 +98,7 @@ def resume_with_other_masters():
 
 
 def test_master_weights_that_differ_from_the_model_are_found_after_the_first_step():
-    for values in launch.run_nodes(resume_with_other_masters, 2, 'schedule = "every(1)"'):
+    for values in launch.run_nodes(resume_with_other_masters, 2, "local(period=1)"):
         assert values == pytest.approx([0.8, 0.8])
 
 

@@ -48,7 +48,7 @@ METHODS = {
         ),
         {"schedule": "variance(initial_period=2, first_epoch=0)"},
     ),
-    "a2sgd": (papers.a2sgd, {"schedule": "never"}),
+    "a2sgd": (papers.a2sgd, {}),
 }
 
 
@@ -163,8 +163,7 @@ def train_with_simulator(method, seed, directory):
         [
             job.PROGRAM,
             "run",
-            f"--method={method}",
-            *(f"--{key}={value}" for key, value in METHODS[method][1].items()),
+            f"--method={launch.recipe(method, **METHODS[method][1])}",
             f"--task=resnet20(width={WIDTH}, batch={BATCH_SIZE}, data={data})",
             f"--inner=sgd(lr={LR}, {options}, schedule=step(milestones=[{MILESTONE}]))",
             f"--nodes={WORKERS}",
@@ -286,12 +285,12 @@ def train_with_scaler(steps):
 
 PAPERS = {
     "gossip-pga": functools.partial(papers.gossip_pga, period=6),
-    'topology = "one_peer"\nschedule = "aga(warmup=10, loss=batch)"': functools.partial(
+    "gossip-aga(warmup=10, loss=batch)": functools.partial(
         papers.gossip_aga, initial_period=4, warmup=10
     ),
     "lupa": functools.partial(papers.lupa_sgd, initial_period=16),
     "adpsgd": functools.partial(papers.adpsgd, initial_period=4, sampling_steps=15),
-    'gradients = "two_means"\nschedule = "every(64)"': papers.a2sgd,
+    "a2sgd-periodic(period=64)": papers.a2sgd,
 }
 
 

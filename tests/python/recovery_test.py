@@ -167,7 +167,7 @@ def run_until_interrupt(case):
 
 @pytest.mark.parametrize("case", ["wait", "write"])
 def test_ctrl_c_stops_all_ranks_but_does_not_cut_a_callback_short(case):
-    flags = {"method": 'schedule = "every(1)"'}
+    flags = {"method": "local(period=1)"}
     first, second = launch.run_ranks(run_until_interrupt, (1, 1), flags, case=case)
     assert first == "KeyboardInterrupt"
     assert "rank 0" in second and "interrupted" in second

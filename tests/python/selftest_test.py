@@ -19,7 +19,7 @@ def check_sites(**constants):
 
 
 def test_sites_without_a_round_fail_the_check():
-    averages = {"model average": ('schedule = "every(100)"\n', False)}
+    averages = {"model average": ("local(period=100)", False)}
     ranks = launch.attempt(check_sites, AVERAGES=averages, TRAININGS={})
     assert [rank["result"] for rank in ranks] == [False, False]
 

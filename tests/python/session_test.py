@@ -20,13 +20,13 @@ from training import rank, recorded_warnings
 
 SIZE = 200_003
 METHODS = {
-    "lookahead": tacit.Recipe("auto", schedule="every(2)", delay=2),
-    "lookahead with a short delay": tacit.Recipe("auto", schedule="every(3)", delay=1),
-    "local": tacit.LocalSGD(period=2),
-    "gossip": tacit.Recipe("gossip-pga", schedule="every(5)"),
-    "delayed": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="bf16"),
-    "delayed random-k": tacit.Recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
-    "streaming": tacit.Recipe(
+    "lookahead": launch.recipe("auto", schedule="every(2)", delay=2),
+    "lookahead with a short delay": launch.recipe("auto", schedule="every(3)", delay=1),
+    "local": "local(period=2)",
+    "gossip": launch.recipe("gossip-pga", schedule="every(5)"),
+    "delayed": launch.recipe("local", schedule="every(3)", delay=2, global_codec="bf16"),
+    "delayed random-k": launch.recipe("local", schedule="every(3)", delay=2, global_codec="randk"),
+    "streaming": launch.recipe(
         "streaming-diloco", schedule="every(4)", fragments=2, delay=2, outer="slowmo"
     ),
 }
@@ -119,7 +119,7 @@ def test_a_codec_gives_one_large_model_on_all_ranks(codec):
 
 
 def retry_steps():
-    methods = {**METHODS, "parallel": tacit.Synchronous(), "every step": tacit.LocalSGD(period=1)}
+    methods = {**METHODS, "parallel": "parallel", "every step": "local(period=1)"}
     for name, method in methods.items():
         run = Vector(method)
         for steps in ([0], [1], [2, 3], [4], [5, 6, 7]):
@@ -206,7 +206,7 @@ def test_all_ranks_reject_a_state_that_is_truncated_or_of_another_step_model_or_
 
 def keep_the_shared_model():
     """Return the distance that eight equal steps have moved the model, in steps."""
-    run = Vector(tacit.Recipe(METHODS["lookahead"], global_codec="sparse(density=1)"))
+    run = Vector(launch.recipe(METHODS["lookahead"], global_codec="sparse(density=1)"))
     before = run.weights.clone()
     run.push(4, 1).session.average_model()
     run.push(4, 1).end()
@@ -219,7 +219,7 @@ def test_training_can_continue_from_the_shared_model():
 
 def load_the_state_of_rank_0():
     """Return the fraction of the shared model that then changes without gradients."""
-    method = tacit.Recipe(METHODS["lookahead"], global_codec="sparse(density=0.01)")
+    method = launch.recipe(METHODS["lookahead"], global_codec="sparse(density=0.01)")
     run = Vector(method).train(range(6))
     run.session.save(f"state-{rank()}")
     run.session.average_model()
@@ -274,7 +274,7 @@ def average_a_large_model(method):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("method", ['schedule = "every(1)"', "gossip"])
+@pytest.mark.parametrize("method", ["local(period=1)", "gossip"])
 def test_a_round_in_segments_covers_the_whole_model(method):
     assert [bounds for bounds, _ in job.run(average_a_large_model, method=method)] == 2 * [[3, 3]]
 
@@ -316,7 +316,7 @@ def make_calls(scripts, methods):
         ),
         (
             [[1], [1], [1]],
-            [f'schedule = "every({period})"' for period in (4, 4, 8)],
+            [f"local(period={period})" for period in (4, 4, 8)],
             r"`schedule` is every\(\S*4\) on ranks 0 and 1 and every\(\S*8\) on rank 2",
         ),
     ],
@@ -360,7 +360,7 @@ def test_a_rank_can_leave():
 MPI_SCRIPT = """
 import array, sys, tacit
 weights = array.array("f", [0])
-session = tacit.Session(tacit.LocalSGD(period=2), backend=sys.argv[1] or None)
+session = tacit.Session("local(period=2)", backend=sys.argv[1] or None)
 session.bind(tacit.Role.PARAMETERS, [weights])
 session.start()
 for _ in range(4):

@@ -169,7 +169,7 @@ def gan(steps):
     return values_of(generator) + values_of(critic)
 
 
-@pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
+@pytest.mark.parametrize("method", ["parallel", "local(period=1)"])
 def test_several_models_and_optimizers_match_ddp(method):
     expected, _ = launch.run_with_gloo(gan, 2, steps=10)
     for values in launch.run(gan, flags={"method": method}, steps=10):
@@ -194,7 +194,7 @@ def unusual_passes():
     return values_of(model)
 
 
-@pytest.mark.parametrize("method", ["parallel", 'schedule = "every(1)"'])
+@pytest.mark.parametrize("method", ["parallel", "local(period=1)"])
 def test_unusual_passes_match_ddp(method):
     expected, _ = launch.run_with_gloo(unusual_passes, 2)
     for values in launch.run(unusual_passes, flags={"method": method}):
@@ -314,7 +314,7 @@ def test_auto_trains_one_model(case):
 
 
 def test_the_check_notices_sites_that_train_alone():
-    ranks = launch.attempt(variation, flags={"method": 'schedule = "every(500)"'}, case="")
+    ranks = launch.attempt(variation, flags={"method": "local(period=500)"}, case="")
     with pytest.raises(AssertionError, match="far apart"):
         check_one_model([rank["result"] for rank in ranks])
 
@@ -344,7 +344,7 @@ def reload_first_rank(loading_ranks):
 
 
 def test_all_ranks_must_load_the_current_weights_of_rank_0():
-    flags = {"method": 'schedule = "every(4)"'}
+    flags = {"method": "local(period=4)"}
     assert launch.run(reload_first_rank, flags=flags, loading_ranks=[0, 1]) == [True, True]
     for rank in launch.attempt(reload_first_rank, flags=flags, loading_ranks=[0]):
         assert "after load_state_dict" in rank["error"]
@@ -581,7 +581,7 @@ def questionable(case):
     ],
 )
 def test_warns_once(case, message):
-    first, _ = launch.attempt(questionable, flags={"method": 'schedule = "every(500)"'}, case=case)
+    first, _ = launch.attempt(questionable, flags={"method": "local(period=500)"}, case=case)
     assert "error" not in first
     (warning,) = first["warnings"]
     assert message in warning

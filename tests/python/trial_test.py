@@ -1,10 +1,13 @@
 """Tests `tacit trial`."""
 
 import json
+import math
+import os
 import pathlib
 import re
 import signal
 import sys
+import time
 
 import pytest
 import torch
@@ -14,73 +17,212 @@ import tacit
 from job import PROGRAM, wait_until
 from launch import EXAMPLE, ROOT, Machine
 from launch_test import losses_of
-from tacit.torch._intercept._patches import observe_skipped_steps, observe_steps
 from tacit.torch._launch import _trial
-from tacit.torch._launch._record import _Recorder
+from tacit.torch._launch._record import _Output
+from tacit.torch._launch._recorder import Recorder, describe_run
+from tacit.torch._launch._script import Script
 from training import recorded_warnings
+
+RUN = describe_run("parallel", Script("train.py", False, []), 1)
+SMALL = [str(EXAMPLE), "--samples=2560", "--epochs=2"]
+
+
+def records_of(directory, kind="metrics"):
+    records = map(json.loads, pathlib.Path(directory, "run.jsonl").read_text().splitlines())
+    return [record for record in records if record["type"] == kind]
 
 
 def record_overflows(directory):
     """Train two optimizers on one constant loss, with two overflows."""
-    recorder = _Recorder()
-    observe_steps(recorder)
-    observe_skipped_steps(recorder)
     weights = [torch.zeros(size, requires_grad=True) for size in (10, 1000)]
     optimizers = [torch.optim.SGD([one], 0) for one in weights]
     scaler = torch.amp.GradScaler("cpu")
-    for step in range(6):
-        scaler.scale(1 + torch.cat(weights).sum() * (1e38 if step in (1, 2) else 1)).backward()
-        for optimizer in optimizers:
-            scaler.step(optimizer)
-            optimizer.zero_grad()
-        scaler.update()
-    recorder.save(pathlib.Path(directory, "record"))
+    with Recorder(pathlib.Path(directory), RUN) as recorder:
+        for step in range(6):
+            scaler.scale(1 + torch.cat(weights).sum() * (1e38 if step in (1, 2) else 1)).backward()
+            for optimizer in optimizers:
+                scaler.step(optimizer)
+                optimizer.zero_grad()
+            scaler.update()
+    return sum(recorder.gradient_bytes.values())
 
 
-def test_a_trial_records_skipped_steps_and_all_optimizers(tmp_path):
-    job.run(record_overflows, 1, directory=str(tmp_path))
-    record = json.loads((tmp_path / "record").read_text())
-    assert record["losses"] == 6 * [1]
-    assert record["gradient_bytes"] == 4040
+def test_the_log_has_skipped_steps_and_counts_all_optimizers(tmp_path):
+    assert job.run(record_overflows, 1, directory=str(tmp_path)) == [4040]
+    assert [record["train/loss"] for record in records_of(tmp_path)] == 6 * [1]
 
 
-def test_a_trial_reports_runs_that_cannot_be_compared():
-    def compare(losses):
-        with recorded_warnings() as messages:
-            _trial._check_comparable(_trial._Run([3, 2, 1], [], 0), _trial._Run(losses, [], 0))
-        return "".join(messages)
+def print_metrics(directory):
+    path = pathlib.Path(directory, "output")
+    weight = torch.zeros(1, requires_grad=True)
+    optimizer = torch.optim.SGD([weight], 0)
+    with path.open("w", buffering=1) as file:
+        output = _Output(path, {"val/loss": r"loss (\S+)"})
+        with Recorder(path.parent, RUN, output.read_metrics):
+            for step in range(1, 204):
+                (weight + step).backward()
+                optimizer.step()
+                if step in (101, 203):
+                    print(f"bar\rloss {step / 100}.", file=file)
 
-    assert not compare([3, 2.5, 2])
-    assert "fixed seed" in compare([1, 1, 1])
-    with pytest.raises(tacit.ConfigError, match="DDP took 3 steps, but tacit 2"):
-        compare([3, 2])
+
+def test_a_printed_metric_belongs_to_the_step_before_it(tmp_path):
+    job.run(print_metrics, 1, directory=str(tmp_path))
+    records = {record["step"]: record for record in records_of(tmp_path)}
+    assert {step: one["val/loss"] for step, one in records.items() if "val/loss" in one} == {
+        101: 1.01,
+        203: 2.03,
+    }
+    assert records[104]["train/loss"] == 102.5  # the mean of four steps
 
 
-def test_a_trial_without_matplotlib_prints_its_table(tmp_path, monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "matplotlib", None)
-    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(_trial, "_train", lambda *_: _trial._Run([3, 2], [0, 1], 4))
-    with recorded_warnings() as messages:
+class FakeTrial:
+    """Runs `tacit trial` in this process, with jobs that only leave their files."""
+
+    def __init__(self, directory, monkeypatch):
+        self.jobs = []
+        self.losses = lambda one: [3, 2]
+        self.script = directory / "train.py"
+        self.script.write_text("")
+        self._monkeypatch = monkeypatch
+        monkeypatch.chdir(directory)
+        monkeypatch.setattr(signal, "signal", lambda *_: None)
+        monkeypatch.setattr(_trial, "run_job", self._run_job)
+
+    def __call__(self, *words):
+        """Return the methods of the jobs that have run."""
+        self.jobs = []
+        self._monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", *words])
         _trial.main()
-    assert "matplotlib is not installed" in "".join(messages)
-    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
-    assert not (tmp_path / "loss.svg").exists()
+        return [one.tacit_flags.get("method", one.nnodes) for one in self.jobs]
+
+    def _run_job(self, one, directory, _):
+        self.jobs.append(one)
+        summary = {"gradient_bytes": 4, "modules": [], "diverged_metrics": []}
+        for rank in range(one.nnodes):
+            records = (
+                {"type": "metrics", "step": step, "time_s": step - 1}
+                | ({"train/loss": loss} if math.isfinite(loss) else {})
+                for step, loss in enumerate(self.losses(one), 1)
+            )
+            (directory / f"ranks/{rank}").mkdir(parents=True)
+            (directory / f"ranks/{rank}/run.jsonl").write_text("\n".join(map(json.dumps, records)))
+            (directory / f"ranks/{rank}.json").write_text(json.dumps(summary))
+
+
+@pytest.fixture
+def trial(tmp_path, monkeypatch):
+    return FakeTrial(tmp_path, monkeypatch)
+
+
+def test_a_trial_repeats_only_the_runs_whose_inputs_have_changed(trial, tmp_path):
+    rule = tmp_path / "rule.py"
+    rule.write_text((ROOT / "examples/aga_rule.py").read_text())
+    methods = ["--method=local", "--method=local(schedule=rule.py)"]
+    assert trial("--method=local", "train.py") == ["local", 2, 1]
+    assert trial(*methods, "train.py") == ["local(schedule=rule.py)"]
+    assert trial.jobs[0].tacit_flags["steps"] == 2  # as with DDP
+    assert trial(*methods, "train.py") == []
+    os.utime(rule, (0, 0))
+    assert trial(*methods, "train.py") == ["local(schedule=rule.py)"]
+    assert trial("--mbit=2", "--method=local", "train.py") == ["local"]
+    trial.script.write_text("# edited")
+    assert len(trial(*methods, "train.py")) == 4
+    assert len(trial("--force", *methods, "train.py")) == 4
+    assert len(trial(*methods, "train.py", "--lr=1")) == 4
+
+
+@pytest.mark.parametrize("edited", ["r.toml", "rule.py", "helper.py", "my config.yaml"])
+def test_a_trial_follows_indirect_inputs(edited, trial):
+    pathlib.Path("r.toml").write_text('schedule = "rule.py"')
+    rule = "import helper\n" + (ROOT / "examples/aga_rule.py").read_text()
+    pathlib.Path("rule.py").write_text(rule)
+    pathlib.Path("helper.py").touch()
+    pathlib.Path("my config.yaml").touch()
+    words = "--method=r.toml", "train.py", "--config=my config.yaml"
+    trial(*words)
+    assert trial(*words) == []
+    os.utime(edited, (0, 0))
+    assert "r.toml" in trial(*words)
+
+
+def test_a_trial_repeats_a_run_whose_script_was_edited_meanwhile(trial):
+    def losses(one):
+        if not one.tacit_flags and one.nnodes == 1:
+            os.utime(trial.script, ns=(0, time.time_ns()))
+        return [3, 2]
+
+    trial.losses = losses
+    trial("train.py")
+    assert not list(pathlib.Path("trial").glob("one*/seed-0/result.json"))
+    assert list(pathlib.Path("trial").glob("one*/seed-0"))
+
+
+def test_a_trial_reports_a_divergence(trial, capsys):
+    trial.losses = lambda one: [3, 0.125, math.nan] if one.tacit_flags else [3, 2, 1]
+    with recorded_warnings() as messages:
+        trial("train.py")
+    assert "with auto has diverged" in "".join(messages)
+    assert re.search(r"auto +3 +\D+2", capsys.readouterr().out)
+
+
+def test_a_trial_averages_its_seeds(trial, capsys):
+    trial.losses = lambda one: [3, 1 + 2 * int(one.script.arguments[0])]
+    trial("--seeds=2", "train.py", "{seed}")
+    assert re.search("auto +2 +2 ± 1.4 +1", capsys.readouterr().out)
+    with pytest.raises(SystemExit, match="pass the seed"):
+        trial("--seeds=2", "train.py")
+
+
+def test_a_trial_reports_runs_that_cannot_be_compared(trial):
+    trial.losses = lambda one: [1, 1] if one.tacit_flags else [3, 2]
+    with recorded_warnings() as messages:
+        trial("train.py")
+    assert "fixed seed" in "".join(messages)
+    trial.losses = lambda one: [3, 2] if one.tacit_flags else [3, 2, 1]
+    with pytest.raises(SystemExit, match="DDP took 3 steps, but auto 2"):
+        trial("--force", "train.py")
+    with pytest.raises(SystemExit, match="finds no number"):
+        trial("--val-loss=loss (.*)", "train.py")
 
 
 @pytest.mark.parametrize("error", [tacit.Error("failed"), KeyboardInterrupt()])
-def test_a_trial_that_fails_reports_its_finished_runs(error, tmp_path, monkeypatch, capsys):
-    def train(name, *_):
-        if name == "ddp":
+def test_a_trial_that_fails_reports_its_finished_runs(error, trial, tmp_path, capsys):
+    def losses(one):
+        if not one.tacit_flags:
             raise error
-        return _trial._Run([3, 2], [0, 1], 4)
+        return [3, 2]
 
-    monkeypatch.setattr(sys, "argv", ["trial", "--mbit=1", f"--output={tmp_path}", str(EXAMPLE)])
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
-    monkeypatch.setattr(_trial, "_train", train)
+    trial.losses = losses
     with pytest.raises(SystemExit, match="failed|130"):
-        _trial.main()
-    assert re.search("tacit, 1 Mbit/s +2 +2 +1.0", capsys.readouterr().out)
+        trial("train.py")
+    assert re.search("auto +2 +2 +1", capsys.readouterr().out)
+    assert (tmp_path / "trial/report.html").exists()
+
+
+def test_a_launched_script_logs_the_periods_of_an_extension(tmp_path):
+    method = f"gossip(schedule={ROOT}/examples/aga_rule.py, exponent=8)"
+    flags = ["--nproc-per-node=2", "--ranks-per-site=1", "--steps=40", "--log-dir=logs"]
+    with Machine(tmp_path, PROGRAM, "launch", *flags, f"--method={method}", *SMALL) as machine:
+        machine.finish()
+    first, second = (records_of(tmp_path / f"logs/site.{site}") for site in (0, 1))
+    assert [one["comm/period"] for one in first] == [one["comm/period"] for one in second]
+    assert first[-1]["step"] == 40 and first[-1]["comm/period"] > 4
+    assert records_of(tmp_path / "logs/site.0", "period")[0]["from"] == 4
+    assert first[-1]["comm/bytes"] == pytest.approx(40 * 4 * 38_816, rel=0.02)  # a model per step
+
+
+@pytest.mark.full
+def test_a_trial_compares_the_methods_of_the_papers(tmp_path):
+    methods = ["parallel", "gossip-pga", "gossip-aga", "lupa", "adpsgd", "a2sgd"]
+    flags = [*(f"--method={one}" for one in methods), r"--val-loss=test loss (\S+)"]
+    with Machine(tmp_path, PROGRAM, "trial", "--mbit=100", *flags, *SMALL) as machine:
+        machine.finish()
+    last = {one: records_of(tmp_path / f"trial/{one}/seed-0")[-1] for one in ["ddp", *methods]}
+    assert last["parallel"]["val/loss"] == pytest.approx(last["ddp"]["val/loss"], abs=0.002)
+    assert last["a2sgd"]["comm/bytes"] < 40 * 100
+    report = (tmp_path / "trial/report.html").read_text()
+    assert all(text in report for text in [*methods, "Global averaging period", "Validation loss"])
 
 
 UNCLEAN_EXITS = """
@@ -95,7 +237,7 @@ for _ in range(20 // dist.get_world_size()):
     optimizer.step()
 if sys.argv[1] == "ddp" and dist.get_rank() == 1:
     atexit.register(os.abort)
-elif sys.argv[1] == "one":
+elif sys.argv[1] == "one-worker":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     open(f"{os.getpid()}.pid", "w")
     atexit.register(time.sleep, 3600)
@@ -109,7 +251,7 @@ def test_a_trial_survives_scripts_that_abort_or_hang_at_their_exit(tmp_path):
     with Machine(tmp_path, PROGRAM, "trial", "--mbit=100", *script) as trial:
         output = trial.finish()
     assert output.count("has not exited cleanly") == 2
-    assert re.search(r"unlimited link +10 .*\ntacit, 100 Mbit/s +10 .*\none machine +20 ", output)
+    assert re.search(r"unlimited link +10 .*\n.*\nauto +10 .*\none-worker +20 ", output)
     (path,) = tmp_path.glob("*.pid")
     wait_until(lambda: not pathlib.Path("/proc", path.stem, "cwd").exists())
 
@@ -128,13 +270,9 @@ def test_a_terminated_trial_stops_its_ranks(tmp_path):
 
 @pytest.mark.full
 def test_the_trial_of_the_quickstart_reaches_the_loss_of_ddp(tmp_path):
-    command = re.search(r"/tacit (trial .*)", (ROOT / "scripts/quickstart").read_text())[1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    with Machine(tmp_path, PROGRAM, *command.split()) as trial:
-        assert re.search(r"tacit, 2 Mbit/s +300 ", trial.finish())
-    ddp, own = (
-        losses_of((tmp_path / f"trial/{n}/machine0.log").read_text()) for n in ("ddp", "tacit")
-    )
-    assert own[2] < ddp[1]
-    assert "INVITATION" not in (tmp_path / "trial/tacit/machine0.log").read_text()
-    assert (tmp_path / "trial/loss.svg").read_text().count("line2d") > 6
+    with Machine(tmp_path, PROGRAM, "trial", "--mbit=2", "examples/plain_ddp.py") as trial:
+        assert re.search(r"auto +300 ", trial.finish())
+    ddp, own = ((tmp_path / f"trial/{n}/seed-0/machine0.log").read_text() for n in ("ddp", "auto"))
+    assert losses_of(own)[2] < losses_of(ddp)[1]
+    assert "INVITATION" not in own

@@ -12,13 +12,7 @@ from tacit.torch._replica._replica import Replica
 from training import recorded_warnings
 
 DECAYS = {"embedding": 0.2, "matrix": 0.1, "vector": 0}
-FIXED_PLAN = """
-schedule = "every(1)"
-global_codec = "sparse(density=0.1)"
-delay = 1
-delay_correction = "lookahead"
-rescale = "adaptive"
-"""
+FIXED_PLAN = "auto(schedule=every(1), global_codec=sparse(density=0.1))"
 
 
 class Lion(torch.optim.Optimizer):

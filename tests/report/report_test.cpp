@@ -164,6 +164,18 @@ TEST(Report, IsSelfContainedWithOneCurvePerMethod) {
   EXPECT_EQ(count(page, "<section"), count(page, "</section>"));
 }
 
+TEST(Report, BreaksDownTimeOnlyIfAllPartsAreKnown) {
+  for (const double compute_s : {1.0, unknown}) {
+    std::deque<RunLog> runs = {make_run("local", 0.2)};
+    for (std::size_t f = 0; f < metric_fields().size(); ++f) {
+      const std::string_view name = metric_fields()[f].name;
+      if (name.ends_with("_seconds"))
+        std::ranges::fill(runs[0].columns[f], name == "perf/compute_seconds" ? compute_s : 1);
+    }
+    EXPECT_EQ(count(make_report(pointers_to(runs)).body, "Time breakdown"), std::isnan(compute_s) ? 0U : 1U);
+  }
+}
+
 // Returns the data embedded for the first set of charts.
 nlohmann::json chart_data(const std::string& page) {
   const std::string open = "class=\"chart-data\">";

@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 16
+ABI = 17
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -85,6 +85,20 @@ class Tensor(ctypes.Structure):
     ]
 
 
+class Record(ctypes.Structure):
+    _fields_ = [
+        ("step", ctypes.c_long),
+        ("period", ctypes.c_long),
+        ("averages", ctypes.c_long),
+        ("time_s", ctypes.c_double),
+        ("wait_s", ctypes.c_double),
+        ("bytes", ctypes.c_double),
+        ("train_loss", ctypes.c_double),
+        ("loss", ctypes.c_double),
+        ("consensus_distance", ctypes.c_double),
+    ]
+
+
 InterruptCallback = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 
 _PACKAGE = pathlib.Path(__file__).parents[1]
@@ -114,6 +128,7 @@ def _load() -> ctypes.CDLL:
     real = ctypes.c_double
     library.tacit_version.restype = text
     library.tacit_last_error.restype = text
+    library.tacit_warning.restype = text
     library.tacit_close.restype = None
     library.tacit_encode_sparse.restype = None
     library.tacit_decode_sparse.restype = None
@@ -124,6 +139,7 @@ def _load() -> ctypes.CDLL:
     library.tacit_checksum.argtypes = size, size, pointer
     library.tacit_open.argtypes = text, pointer
     library.tacit_job_open.argtypes = text, pointer
+    library.tacit_log_open.argtypes = text, text, pointer
     arguments_after_handle: dict[str, tuple[type, ...]] = {
         "set": (text, text),
         "bind": (integer, integer, pointer, size),
@@ -136,7 +152,9 @@ def _load() -> ctypes.CDLL:
         "get_gradient_mode": (),
         "step_flags": (),
         "stats": (pointer,),
+        "progress": (pointer,),
         "warning_count": (),
+        "warning": (integer,),
         "begin_step": (real, real, integer),
         "end_step": (),
         "end_step_async": (),
@@ -168,6 +186,8 @@ def _load() -> ctypes.CDLL:
         "job_abort": (text,),
         "job_end": (),
         "job_close": (),
+        "log_write": (text,),
+        "log_close": (integer,),
     }
     for name, arguments in arguments_after_handle.items():
         getattr(library, f"tacit_{name}").argtypes = pointer, *arguments

@@ -11,6 +11,8 @@
 #include <utility>
 #include <vector>
 
+#include "tacit/extension.h"
+
 namespace tacit {
 
 // A model-sized vector. It may be on a device or scattered over tensors, so it is copied piece by piece.
@@ -32,15 +34,14 @@ struct StateVector {
 
 // A visitor used for both saving and loading, so the two cannot diverge. Entry names are part of the
 // checkpoint format.
-class Archive {
+class Archive : public extension::State {
  public:
-  virtual ~Archive() = default;
+  using State::scalar;
+
   // Returns true when loading and false when saving.
   [[nodiscard]] virtual bool loading() const = 0;
   // Returns whether a buffer with this name and size can be loaded. Older files may lack it.
   [[nodiscard]] virtual bool contains(std::string_view /*name*/, std::size_t /*count*/) const { return true; }
-  virtual void scalar(std::string_view name, double& value) = 0;
-  virtual void scalar(std::string_view name, std::int64_t& value) = 0;
   virtual void vector(std::string_view name, const StateVector& values) = 0;
 
   void buffer(std::string_view name, std::span<float> values, bool is_rank_local = false) {

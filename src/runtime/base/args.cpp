@@ -36,6 +36,20 @@ std::string Range::to_string() const {
   return fmt::format("in {}{}, {}{}", low_open ? '(' : '[', low, high, high_open ? ')' : ']');
 }
 
+std::size_t argument_index(const Spec& spec, const std::vector<Parameter>& known, const std::string& name) {
+  for (std::size_t index = 0; index < spec.args.size(); ++index) {
+    const bool is_positional = spec.args[index].name.empty() && index < known.size();
+    if ((is_positional ? known[index].name : spec.args[index].name) == name) return index;
+  }
+  return spec.args.size();
+}
+
+void set_argument(Spec& spec, const std::vector<Parameter>& known, const std::string& name, Value value) {
+  const std::size_t index = argument_index(spec, known, name);
+  if (index == spec.args.size()) spec.args.push_back({name, {}});
+  spec.args[index].value = std::move(value);
+}
+
 Args::Args(const Spec& spec) : owner_(spec.name), remaining_(spec.args) {
   bool named = false;
   for (const Argument& arg : remaining_) {

@@ -45,6 +45,12 @@ struct Parameter {
   std::string name, type, default_value, help;
 };
 
+// Returns the position of a parameter's argument, which `spec` may give by name or by position, or else the
+// number of arguments. `known` lists the parameters in positional order.
+std::size_t argument_index(const Spec& spec, const std::vector<Parameter>& known, const std::string& name);
+// Replaces that argument, or adds it.
+void set_argument(Spec& spec, const std::vector<Parameter>& known, const std::string& name, Value value);
+
 // Passed in place of a default value to make a parameter required.
 inline constexpr std::nullopt_t required = std::nullopt;
 

@@ -62,6 +62,7 @@ class Key {
 
   // Exposed for vectorized generators: bits(i) is mix(state() + i * gamma).
   [[nodiscard]] constexpr std::uint64_t state() const { return state_; }
+  [[nodiscard]] static constexpr Key from_state(std::uint64_t state) { return {Raw{}, state}; }
   static constexpr std::uint64_t gamma = 0x9E3779B97F4A7C15ULL;
   static constexpr std::uint64_t multiplier1 = 0xBF58476D1CE4E5B9ULL;
   static constexpr std::uint64_t multiplier2 = 0x94D049BB133111EBULL;

@@ -10,6 +10,7 @@
 
 #include "base/args.h"
 #include "base/error.h"
+#include "base/extensions.h"
 
 namespace tacit {
 
@@ -35,19 +36,20 @@ std::unique_ptr<T> make(Args& args) {
 template <class T>
 class Registry {
  public:
-  constexpr Registry(std::string_view kind, std::span<const RegistryEntry<T>> items)
-      : kind_(kind), items_(items) {}
+  using Factory = std::unique_ptr<T> (*)(Args&);
+
+  // `extend` constructs the extensions of this kind, if there can be any.
+  constexpr Registry(std::string_view kind, std::span<const RegistryEntry<T>> items, Factory extend = nullptr)
+      : kind_(kind), items_(items), extend_(extend) {}
 
   // Constructs the component that `spec` names. Throws Error, suggesting the closest name or parameter.
   [[nodiscard]] std::unique_ptr<T> make(const Spec& spec) const {
-    for (const RegistryEntry<T>& item : items_) {
-      if (item.name != spec.name) continue;
-      Args args(spec);
-      auto component = item.make(args);
-      args.reject_unused();
-      return component;
-    }
-    fail("unknown {} '{}'{}", kind_, spec.name, suggestion(spec.name, names()));
+    const Factory factory = find(spec.name);
+    if (factory == nullptr) fail("unknown {} '{}'{}", kind_, spec.name, suggestion(spec.name, names()));
+    Args args(spec);
+    auto component = factory(args);
+    args.reject_unused();
+    return component;
   }
   [[nodiscard]] std::unique_ptr<T> make(std::string_view text) const { return make(parse_spec(text)); }
 
@@ -65,38 +67,33 @@ class Registry {
   }
   // The same for the component that `spec` names, if there is one.
   [[nodiscard]] std::vector<Parameter> parameters(const Spec& spec) const {
-    for (const RegistryEntry<T>& item : items_) {
-      if (item.name == spec.name) return parameters(item);
-    }
-    return {};
+    const Factory factory = find(spec.name);
+    return factory == nullptr ? std::vector<Parameter>()
+                              : parameters(RegistryEntry<T>{spec.name, "", factory});
   }
 
   // Returns whether `spec` has an argument for a parameter, by name or by position.
   [[nodiscard]] bool has_argument(const Spec& spec, const std::string& name) const {
-    return argument_index(spec, name) < spec.args.size();
+    return argument_index(spec, parameters(spec), name) < spec.args.size();
   }
   // Replaces that argument, or adds it.
   void set_argument(Spec& spec, const std::string& name, Value value) const {
-    const std::size_t index = argument_index(spec, name);
-    if (index == spec.args.size()) spec.args.push_back({name, {}});
-    spec.args[index].value = std::move(value);
+    tacit::set_argument(spec, parameters(spec), name, std::move(value));
   }
 
   [[nodiscard]] std::span<const RegistryEntry<T>> items() const { return items_; }
 
  private:
-  // Returns the number of arguments if this one is absent.
-  [[nodiscard]] std::size_t argument_index(const Spec& spec, const std::string& name) const {
-    const std::vector<Parameter> known = parameters(spec);
-    for (std::size_t index = 0; index < spec.args.size(); ++index) {
-      const bool is_positional = spec.args[index].name.empty() && index < known.size();
-      if ((is_positional ? known[index].name : spec.args[index].name) == name) return index;
+  [[nodiscard]] Factory find(const std::string& name) const {
+    for (const RegistryEntry<T>& item : items_) {
+      if (item.name == name) return item.make;
     }
-    return spec.args.size();
+    return is_extension(name) ? extend_ : nullptr;
   }
 
   std::string_view kind_;  // for error messages: "codec"
   std::span<const RegistryEntry<T>> items_;
+  Factory extend_;
 };
 
 }  // namespace tacit

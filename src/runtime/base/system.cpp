@@ -19,6 +19,11 @@ std::optional<std::string> try_read_file(const std::filesystem::path& path) {
   return std::string(std::istreambuf_iterator<char>(file), {});
 }
 
+std::string python_interpreter() {
+  const char* const path = std::getenv("TACIT_PYTHON");  // NOLINT(concurrency-mt-unsafe): nothing sets it
+  return path != nullptr ? path : "python3";
+}
+
 std::string host_name() {
   char name[256] = {};
   return gethostname(name, sizeof name - 1) == 0 ? name : "localhost";

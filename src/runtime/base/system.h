@@ -15,6 +15,9 @@ std::optional<std::string> try_read_file(const std::filesystem::path& path);
 
 std::string host_name();
 
+// Returns the interpreter that runs Python code: TACIT_PYTHON, or else python3.
+std::string python_interpreter();
+
 // Returns `bytes` cryptographically secure random bytes as two hex digits each.
 std::string random_hex(std::size_t bytes);
 

@@ -15,6 +15,7 @@
 #include "capi/callback_backend.h"
 #include "capi/socket_network.h"
 #include "capi/status.h"
+#include "method/recipe.h"
 #include "session/script_options.h"
 #include "session/weight_copy.h"
 
@@ -45,7 +46,7 @@ tcp::JobOptions parse_job_options(const char* text) {
   options.machines = launcher_number("GROUP_WORLD_SIZE");
   options.ranks_per_site = json.value("ranks_per_site", options.ranks_per_site);
   options.mbit = json.value("mbit", options.mbit);
-  options.method = json.value("method", options.method);
+  options.method = without_recipe_file(json.value("method", options.method));
   options.steps = json.value("steps", options.steps);
   options.steps_per_epoch = json.value("steps_per_epoch", options.steps_per_epoch);
   options.share = json.value("share", options.share);
@@ -59,7 +60,8 @@ void check_agreement(const char* text, const tcp::JobOptions& first) {
   const nlohmann::json expected = {{"method", first.method}, {"ranks_per_site", first.ranks_per_site},
                                    {"steps", first.steps},   {"steps_per_epoch", first.steps_per_epoch},
                                    {"share", first.share},   {"mbit", first.mbit}};
-  const auto given = nlohmann::json::parse(text != nullptr ? text : "{}");
+  auto given = nlohmann::json::parse(text != nullptr ? text : "{}");
+  if (given.contains("method")) given["method"] = without_recipe_file(given["method"]);
   for (const auto& [name, value] : expected.items()) {
     if (given.contains(name) && given[name] != value)
       fail("the first machine sets the option {} for the whole job, and has {}", name, value.dump());

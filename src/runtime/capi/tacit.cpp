@@ -19,6 +19,7 @@
 #include "capi/bound_tensors.h"
 #include "capi/callback_backend.h"
 #include "capi/job.h"
+#include "capi/record.h"
 #include "capi/socket_network.h"
 #include "capi/status.h"
 #include "kernels/send_pass.h"
@@ -132,7 +133,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
     if (!seconds) fail("timeout_s must be a number of seconds, got '{}'", value);
     return void(session.timeout_s = seconds);
   }
-  tacit::set(settings.recipe, key, value);
+  fail("unknown setting '{}'; tacit/tacit.h lists them, and those of the method belong in its name", key);
 }
 
 tacit::Layout layout_of(const tacit::BoundTensors& tensors) {
@@ -271,14 +272,23 @@ void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t siz
   tacit::kernels::add_blocks(*term, first, {sum, size});
 }
 
+int tacit_add_extension(const char* name, const tacit::extension::Factory* factory) {
+  return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
+    for (const auto& names :
+         {tacit::schedules().names(), tacit::topologies().names(), tacit::codecs().names()}) {
+      if (std::ranges::count(names, name) > 0) fail("a built-in component already has the name '{}'", name);
+    }
+    if (tacit::parse_spec(name).name != name) fail("'{}' is not a plain name", name);
+    tacit::add_extension(name, *factory);
+  });
+}
+
 int tacit_open(const char* method, tacit_session** session) {
   *session = nullptr;
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
     auto created = std::make_unique<tacit_session>();
-    const std::string text = method != nullptr ? method : "auto";
-    const bool is_toml = tacit::is_recipe_text(text);
-    created->settings.method = is_toml ? "recipe" : text;
-    created->settings.recipe = is_toml ? tacit::parse_recipe(text) : tacit::load_recipe(text);
+    created->settings.method = method != nullptr ? method : "auto";
+    created->settings.recipe = tacit::load_script_recipe(created->settings.method);
     created->settings.options.steps = 0;
     *session = created.release();
   });
@@ -378,8 +388,17 @@ int tacit_stats(tacit_session* session, const char** json) {
   });
 }
 
+int tacit_progress(tacit_session* session, tacit_record* record) {
+  return with_loop(session, [&](ExternalLoop& loop) { *record = tacit::to_c_record(loop.progress()); });
+}
+
 int tacit_warning_count(const tacit_session* session) {
   return session->loop ? static_cast<int>(session->loop->summary().info.warnings.size()) : 0;
+}
+
+const char* tacit_warning(const tacit_session* session, int index) {
+  if (index < 0 || index >= tacit_warning_count(session)) return nullptr;
+  return session->loop->summary().info.warnings[static_cast<std::size_t>(index)].c_str();
 }
 
 int tacit_begin_step(tacit_session* session, double loss, double lr, int valid) {

@@ -25,7 +25,7 @@ struct Checker {
   [[nodiscard]] bool uses_push_sum() const { return graph->stochasticity() == Stochasticity::columns; }
   // Returns whether gossip uses the same symmetric weights in every round.
   [[nodiscard]] bool has_fixed_symmetric_weights() const {
-    return method.topology->is_static() && !uses_push_sum() &&
+    return method.topology->is_static(group_count) && !uses_push_sum() &&
            is_symmetric(mixing_matrix(*graph, 0, group_count));
   }
 
@@ -213,7 +213,7 @@ struct Checker {
     if (nodes > 1 && !models_mix) {
       warn(
           "gradients: {} exchanges only a few mean values per gradient, so the models drift apart as "
-          "if trained independently; add schedule = \"every(16)\"",
+          "if trained independently; a2sgd-periodic also averages them",
           name);
     }
     if (!task.is_iid) {

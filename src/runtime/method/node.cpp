@@ -15,6 +15,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       delayed_(context_, gossip_, delayed_average(), scalars_),
       drift_round_(context_),
       probe_(context_),
+      agreement_(context_, settings.graph),
       step_decays_(settings.layout.tensors.size()) {}
 
 Buffer Node::model() {  // NOLINT(readability-make-member-function-const): writes to a buffer
@@ -108,6 +109,7 @@ void Node::clear_drift() {
 
 void Node::open_gradients(const Batch& batch) {
   context_.batch = batch;
+  agreement_.open();
   if (!context_.schedule.state().wants_probe()) return begin_step();
   context_.rounds = {};
   in_step_ = context_.storage != nullptr;  // a training script cannot compute the batch again
@@ -231,6 +233,7 @@ bool Node::touches_model() const {
 }
 
 void Node::open_round() {
+  agreement_.close();
   const Method& method = context_.method;
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
@@ -273,6 +276,7 @@ bool Node::close_round() {
   context_.stats.waited_s += waited_s;
   if (context_.rounds.due == SyncAction::gradients && context_.batch.computed_s > 0)
     context_.wait_term = minimum_term(waited_s / (waited_s + context_.batch.computed_s));
+  if (in_step_) agreement_.open();  // not after finish()
   in_step_ = false;
   context_.schedule.close(context_.batch.step);
   if (std::exchange(must_store_model_, false)) store_model();
@@ -280,6 +284,7 @@ bool Node::close_round() {
 }
 
 void Node::finish() {
+  agreement_.close();
   drift_round_.close();
   const double weight = scalars_.next_weight();
   // The run ends with the shared model, so the steps since the last round must reach it.

@@ -1,5 +1,6 @@
 #pragma once
 
+#include "method/agreement_round.h"
 #include "method/averaging_round.h"
 #include "method/delayed_round.h"
 #include "method/drift_round.h"
@@ -10,6 +11,10 @@
 namespace tacit {
 
 // One worker's side of a method: it sequences the rounds of each step. It owns no socket or clock.
+//
+// With a topology and a schedule, a step is Algorithm 1 of Chen et al. 2021 (Gossip-PGA). step_optimizer() is
+// its local update, RoundSchedule::at() its test of the period, and open_blocking_round() its choice between
+// the global average (AveragingRound) and gossip (GossipRound). Without a topology, it is local SGD.
 //
 // The caller computes gradient() at model() and then calls, in order:
 //   open_gradients | close_gradients, begin_update, step_optimizer, end_update, open_round | close_round
@@ -81,12 +86,15 @@ class Node {
   void begin_phase() { ++context_.phase; }
   [[nodiscard]] bool gradients_must_wait() const { return probe_.must_wait() || gradients_.must_wait(); }
   [[nodiscard]] bool open_must_wait() const {
-    return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_round_.must_wait();
+    return (delayed_.must_wait() && context_.rounds.applies_delayed) || drift_round_.must_wait() ||
+           agreement_.must_wait();
   }
   [[nodiscard]] bool close_must_wait() const {
     return blocking_.sent_in(context_.phase) || voting_.status.sent_in(context_.phase);
   }
-  [[nodiscard]] bool finish_must_wait() const { return delayed_.must_wait() || drift_round_.must_wait(); }
+  [[nodiscard]] bool finish_must_wait() const {
+    return delayed_.must_wait() || drift_round_.must_wait() || agreement_.must_wait();
+  }
 
   // Votes to stop the run in all later rounds.
   void vote_stop() { context_.votes.stop = 1; }
@@ -158,6 +166,7 @@ class Node {
   DelayedRound delayed_;
   DriftRound drift_round_;
   LinkProbe probe_;
+  AgreementRound agreement_;
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;

@@ -1,8 +1,6 @@
 #include "method/recipe.h"
 
 #include <algorithm>
-#include <filesystem>
-#include <system_error>
 
 #define TOML_EXCEPTIONS 0
 // toml++ 3.3 asserts that a key does not begin with "{". Without the assertion it reports a proper error.
@@ -10,7 +8,6 @@
 #include <toml++/toml.h>
 
 #include "base/error.h"
-#include "base/system.h"
 #include "base/text.h"
 #include "method/utf8.h"
 
@@ -211,28 +208,6 @@ std::string print(const Recipe& recipe) {
                           is_integer_key(key) || is_fraction_key(key) ? value : quoted(value));
   }
   return result;
-}
-
-bool is_recipe_text(const std::string& text) {
-  if (text.find('=') == std::string::npos) return false;
-  std::error_code too_long;
-  const bool is_path = text.ends_with(".toml") && text.find('\n') == std::string::npos;
-  return !is_path && !std::filesystem::exists(text, too_long);
-}
-
-Recipe load_recipe(const std::string& name_or_path) {
-  std::vector<std::string> known;
-  for (const BuiltinRecipe& recipe : library()) {
-    if (recipe.name == name_or_path) return parse_recipe(recipe.text, recipe.name);
-    known.emplace_back(recipe.name);
-  }
-  if (!name_or_path.ends_with(".toml")) {
-    fail("unknown recipe '{}' (a recipe file must end in .toml){}", name_or_path,
-         suggestion(name_or_path, known));
-  }
-  const auto text = try_read_file(name_or_path);
-  if (!text) fail("{}: cannot be opened; see `tacit list recipes` for the built-in recipes", name_or_path);
-  return parse_recipe(*text, name_or_path);
 }
 
 }  // namespace tacit

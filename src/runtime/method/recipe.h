@@ -2,13 +2,14 @@
 // prints recipes; method.h constructs their policies.
 #pragma once
 
+#include <functional>
 #include <span>
 #include <string>
 #include <string_view>
 #include <variant>
 #include <vector>
 
-#include "base/spec.h"
+#include "base/args.h"
 
 namespace tacit {
 
@@ -38,7 +39,7 @@ struct Recipe {
   long seed = 0;
 };
 
-// Describes a recipe key, which is also a command-line flag.
+// Describes a recipe key.
 struct RecipeKey {
   std::string_view name;
   std::string_view help;
@@ -49,7 +50,7 @@ struct RecipeKey {
 
 const std::vector<RecipeKey>& recipe_keys();
 
-// Sets a key from its command-line text. Throws Error for an invalid value or an unknown key.
+// Sets a key from its text. Throws Error for an invalid value or an unknown key.
 void set(Recipe& recipe, std::string_view key, std::string_view text);
 std::string get(const Recipe& recipe, const RecipeKey& key);
 
@@ -58,11 +59,21 @@ Recipe parse_recipe(std::string_view toml, std::string_view origin = "recipe");
 // Prints all keys as TOML, so that the output does not depend on defaults. parse_recipe() reverses it.
 std::string print(const Recipe& recipe);
 
-// Returns whether `text` is inline TOML rather than a name or a path, which may also contain `=`.
-bool is_recipe_text(const std::string& text);
+// Returns the recipe of a method, which is the name of a built-in recipe, `custom` or the path of a .toml
+// file, with optional arguments: gossip-pga(period=8, topology=ring). An argument replaces a key, or sets a
+// parameter of a component, such as `period` or `outer.lr`. Throws Error for any other. `prepare` changes
+// the recipe before the arguments do.
+Recipe load_recipe(const std::string& method, const std::function<void(Recipe&)>& prepare = {});
 
-// Loads a built-in recipe by name, or a .toml file by path.
-Recipe load_recipe(const std::string& name_or_path);
+// Like load_recipe(), but throws Error for an argument of the inner optimizer, which a script would ignore.
+Recipe load_script_recipe(const std::string& method);
+
+// Returns a script's method in a form that does not refer to a recipe file.
+std::string without_recipe_file(const std::string& method);
+
+// Returns the parameters of the component that a key selects. Of `inner`, which the tools implement, it
+// knows only those that have an argument.
+std::vector<Parameter> component_parameters(const Recipe& recipe, Spec Recipe::*key);
 
 // A recipe that is compiled into the library.
 struct BuiltinRecipe {

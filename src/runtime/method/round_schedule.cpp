@@ -84,6 +84,7 @@ StepRounds RoundSchedule::at(long step) {
     last_delay_ = schedule_sets_delay() ? step - delay_timing_.sent_step : 0;
   }
   if (rounds.due == SyncAction::parameters || blocks) delay_timing_.average_pending = true;
+  // In Algorithm 1 of Chen et al. 2021, a global average takes the place of that step's gossip.
   const bool gossips =
       method_.gossips() && rounds.due == SyncAction::none && (step + 1) % method_.recipe.gossip_every == 0;
   if (delay_timing_.open || !(delay_timing_.average_pending || gossips)) return rounds;

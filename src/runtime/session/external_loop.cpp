@@ -74,6 +74,13 @@ void ExternalLoop::set_weight_decays(std::span<const double> decays) {
   weight_decays_.assign(decays.begin(), decays.end());
 }
 
+LogRecord ExternalLoop::progress() {
+  if (run_.node() == nullptr) return summary().last;
+  LogRecord record = synchronizer().measurement().own_counters();
+  record.step = synchronizer().step();
+  return record;
+}
+
 void ExternalLoop::end_step_async() {
   if (stage() != Stage::updating)
     fail<ErrorKind::call_order>("no step has begun, or its round has been started already");

@@ -23,6 +23,9 @@ class ExternalLoop {
   // Returns the latest log record and all warnings. Ranks other than 0 get only their initial step.
   [[nodiscard]] const Summary& summary() const { return run_.log.summary(); }
 
+  // Returns this rank's counters, without communication. After the end, returns the last log record.
+  [[nodiscard]] LogRecord progress();
+
   // Records a value that identifies the next batch, to detect ranks with equal data. The loss is used too.
   void fingerprint_batch(double value) { fingerprint_.add(value); }
   // Reports during the backward pass that a tensor's gradient is final, so that it can be sent early. At most

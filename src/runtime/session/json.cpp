@@ -79,6 +79,13 @@ ordered_json to_json_value(const LogRecord& record) {
   return result;
 }
 
+LogRecord parse_log_record(const ordered_json& json) {
+  LogRecord record;
+  for (const MetricField& field : metric_fields())
+    field.set(record, json.value(std::string(field.name), field.is_integer ? 0 : unknown));
+  return record;
+}
+
 ordered_json to_json_value(const PeriodChange& change) {
   ordered_json result = {
       {"step", change.step}, {"from", change.from}, {"to", change.to}, {"reason", change.reason}};

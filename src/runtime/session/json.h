@@ -28,4 +28,7 @@ void set_if_finite(nlohmann::ordered_json& object, const char* key, double value
 
 const char* name_of(StopReason reason);
 
+// Reverses to_json_value(). Missing metrics are NaN, or 0 if they are integers.
+LogRecord parse_log_record(const nlohmann::ordered_json& json);
+
 }  // namespace tacit

@@ -113,6 +113,16 @@ std::span<const double> Measurement::distances() const {
   return std::span(scalars_).subspan(fixed_scalars, num_equal_models_);
 }
 
+LogRecord Measurement::own_counters() const {
+  const Traffic traffic = total_traffic();
+  return {.time_s = earlier_s_ + engine_.now(),
+          .bytes = traffic.bytes,
+          .messages = traffic.messages,
+          .wait_s = traffic.waited_s,
+          .period = node_.period(),
+          .averages = node_.average_count()};
+}
+
 Traffic Measurement::total_traffic() const {
   const Traffic& current = engine_.traffic();
   return {earlier_.bytes + current.bytes, earlier_.messages + current.messages,

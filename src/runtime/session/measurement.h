@@ -96,6 +96,9 @@ class Measurement {
   void serialize(Archive& archive);
   void serialize_time(Archive& archive);  // only the elapsed time
 
+  // Returns a record of what this node knows without a measurement, except for the step.
+  [[nodiscard]] LogRecord own_counters() const;
+
  private:
   [[nodiscard]] Traffic total_traffic() const;
   double average_in_pieces(const Consumer& consume);

@@ -10,15 +10,15 @@
 namespace tacit {
 namespace {
 
-// An archive that stores scalars in a vector, in visiting order, so that they can be all-reduced.
+// An archive that appends scalars to a vector, in visiting order, so that they can be all-reduced.
 class ScalarArchive final : public Archive {
  public:
   ScalarArchive(std::vector<double>& scalars, bool loading) : scalars_(scalars), loading_(loading) {}
 
   bool loading() const override { return loading_; }
   void scalar(std::string_view /*name*/, double& value) override {
-    double& number = scalars_.at(next_++);
-    loading_ ? value = number : number = value;
+    if (!loading_) return scalars_.push_back(value);
+    value = scalars_.at(next_++);
   }
   void scalar(std::string_view name, std::int64_t& value) override {
     auto number = static_cast<double>(value);
@@ -35,7 +35,6 @@ class ScalarArchive final : public Archive {
   std::size_t next_ = 0;
 };
 
-constexpr std::size_t max_common_scalars = 64;                  // schedules need about a dozen
 constexpr std::size_t max_segment_size = std::size_t{1} << 23;  // bounds the engine's scratch memory
 
 }  // namespace
@@ -46,8 +45,7 @@ Resync::Resync(const Method& method, Node& node, Engine& engine, Local local)
       engine_(engine),
       local_(std::move(local)),
       reports_(static_cast<std::size_t>(engine.size())),
-      own_(reports_[static_cast<std::size_t>(engine.rank())]),
-      common_scalars_(max_common_scalars) {}
+      own_(reports_[static_cast<std::size_t>(engine.rank())]) {}
 
 void Resync::post(Buffer buffer, std::span<double> scalars, double weight) {
   request_ = engine_.all_reduce(
@@ -58,11 +56,14 @@ bool Resync::next(long step) {
   if (request_.is_open()) request_.finish();
   if (round_ == 0) {
     const MemberState& state = local_.state;
+    ScalarArchive common(common_scalars_, false);
+    local_.common(common);
     own_ = {
         .has_model = state.joined && step == 0 ? 0.0 : 1.0,  // a joining rank may have loaded a checkpoint
         .global_rounds = static_cast<double>(node_.global_rounds()),
         .step = static_cast<double>(step),
         .completed_generation = static_cast<double>(state.log->completed),
+        .common_scalars = static_cast<double>(common_scalars_.size()),
         .last = state.last,
         .previous = state.previous};
     report_scalars_.resize(std::span(reports_).size_bytes() / sizeof(double));
@@ -97,10 +98,7 @@ void Resync::read_reports() {
   }
   if (local_.state.last.generation == interrupted_generation) local_.state.previous = local_.state.last;
   if (local_.on_reported) local_.on_reported(make_record(interrupted_generation, leader->step));
-  if (leader == &own_) {
-    ScalarArchive all(common_scalars_, false);
-    local_.common(all);
-  }
+  if (leader != &own_) common_scalars_.assign(static_cast<std::size_t>(leader->common_scalars), 0);
   if (models_agree) return;
   for (const Buffer& buffer : node_.resync_buffers()) {
     for (std::size_t first = 0; first < buffer.size; first += max_segment_size)

@@ -64,6 +64,7 @@ class Resync {
   // What each rank sends in the first round.
   struct Report {
     double has_model = 0, global_rounds = 0, step = 0, completed_generation = 0;
+    double common_scalars = 0;  // their number, which a period rule may vary
     MemberState::Interruption last, previous;
   };
 

@@ -26,7 +26,8 @@ void RunConfig::set_options(const RunOptions& requested) {
   if (options.steps < 1) fail("steps must be at least 1, got {}", options.steps);
   info.steps = options.steps;
   const Schedule& schedule = *method.schedule;
-  const long period = schedule.averages_parameters ? schedule.start({options.steps, 0, 1})->period() : 0;
+  const long period =
+      schedule.averages_parameters ? schedule.start({options.steps, 0, backend.nodes()})->period() : 0;
   const long every = options.effective_log_every();
   if (schedule.is_adaptive || method.recipe.delay > 0 || period < 2 || every % period != 0) return;
   if (every > options.steps) return;

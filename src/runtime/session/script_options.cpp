@@ -6,9 +6,7 @@
 namespace tacit {
 
 void check_script_options(const tcp::JobOptions& options) {
-  const Recipe recipe =
-      is_recipe_text(options.method) ? parse_recipe(options.method) : load_recipe(options.method);
-  const Method method = make_method(recipe, [](const auto&) { return nullptr; });
+  const Method method = make_method(load_script_recipe(options.method), [](const auto&) { return nullptr; });
   if (method.optimizer_state != OptimizerStatePolicy::keep)
     fail("sites do not share their optimizers' state; choose another --method");
   if (method.schedule->depends_on_run_length({.steps_per_epoch = options.steps_per_epoch}) &&

@@ -76,7 +76,7 @@ void add_methods(const ClusterFlags& flags, ClusterSetup& setup) {
 
 void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
   app.add_option("recipes", flags.recipes,
-                 "Recipe names (see tacit list recipes) or TOML files (default: all that apply)");
+                 "Methods as for `tacit run --method` (default: all recipes that apply)");
   auto* const task =
       app.add_option("--task", flags.task, "Training task (see tacit list tasks)")->capture_default_str();
   app.add_option("--parameters", flags.parameters,

@@ -36,9 +36,6 @@ void add_plan_command(CLI::App& program);
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,
                                       const std::string& flag);
 
-// Returns the interpreter that runs scripts: TACIT_PYTHON, or else python3.
-std::string python_interpreter();
-
 // Replaces this process with Python if the command is `trial` with a script.
 void delegate_trial(int argc, char** argv);
 

@@ -35,7 +35,7 @@ Recipe recipe_of(const CompareFlags& flags, const std::string& method) {
 }
 
 struct Candidate {
-  std::string name;
+  std::string name, directory;
   bool is_one_worker = false;
   Recipe recipe;
   bool has_target = false;  // whether time() is the time to reach a target
@@ -72,8 +72,9 @@ class Comparison {
   explicit Comparison(const CompareFlags& flags) : flags_(flags), options_(resolve_options(flags)) {
     if (!flags.tune.empty()) grid_ = parse_grid(flags.tune);
     for (const std::string& method : flags.methods) {
-      candidates_.push_back({unique_name(method_name(method)), method == one_worker, recipe_of(flags, method),
-                             options_.until.has_value()});
+      const std::string name = unique(method_name(method), &Candidate::name);
+      candidates_.push_back({name, unique(directory_name(name), &Candidate::directory), method == one_worker,
+                             recipe_of(flags, method), options_.until.has_value()});
       if (grid_) adjust(candidates_.back().recipe, grid_->key, grid_->low);
     }
     workload_ = make_workload(flags.task, resolve_backend(flags), {}, candidates_.front().recipe.seed);
@@ -81,6 +82,9 @@ class Comparison {
       fail("compare: cannot join a job that is already running; only `tacit run` supports joining");
     update_one_worker();
     for (const Candidate& candidate : candidates_) {
+      if (candidate.recipe.seed != candidates_.front().recipe.seed)
+        fail(
+            "compare: all methods train on the same data, so they need the same seed; use --seed or --seeds");
       const Run run(workload_of(candidate), candidate.name, candidate.recipe, options_);
       if (is_primary()) warn(run.info);
     }
@@ -105,7 +109,7 @@ class Comparison {
       for (Candidate& candidate : candidates_) {
         if (grid_ && k == 0) tune_candidate(candidate);
         const std::string seed = flags_.seeds > 1 ? fmt::format("seed-{}", candidate.recipe.seed) : "";
-        if (!run_candidate(candidate, directory / candidate.name / seed)) return candidates_;
+        if (!run_candidate(candidate, directory / candidate.directory / seed)) return candidates_;
       }
     }
     const auto failed = [](const Candidate& candidate) { return candidate.runs.empty(); };
@@ -117,11 +121,11 @@ class Comparison {
 
  private:
   // Appends a number to a name that is already in use.
-  [[nodiscard]] std::string unique_name(const std::string& name) const {
-    const auto count = std::count_if(candidates_.begin(), candidates_.end(), [&](const Candidate& candidate) {
-      return method_name(candidate.name) == name;
-    });
-    return count == 0 ? name : fmt::format("{}-{}", name, count + 1);
+  [[nodiscard]] std::string unique(const std::string& name, std::string Candidate::*field) const {
+    std::string result = name;
+    for (int number = 2; std::ranges::count(candidates_, result, field) > 0; ++number)
+      result = fmt::format("{}-{}", name, number);
+    return result;
   }
 
   // Derives the workload of `one-worker` from the current data and step time.
@@ -372,9 +376,10 @@ void execute(const CompareFlags& flags) {
 void add_compare_command(CLI::App& program) {
   auto [app, flags] = add_command<CompareFlags>(
       program, "compare", "Train several methods on the same data and compare them", execute);
-  app.add_option("methods", flags.methods,
-                 "Recipe names (see tacit list recipes), TOML files or one-worker (a single node as a "
-                 "baseline), or a single experiment file")
+  app.add_option(
+         "methods", flags.methods,
+         "Methods as for `tacit run --method`, and one-worker for a single node as a baseline; or one "
+         "experiment file")
       ->capture_default_str();
   app.add_option("--tune", flags.tune,
                  "Tune one parameter of every method on the grid KEY=LOW..HIGHxCOUNT, such as lr=0.01..1x7");

@@ -12,23 +12,21 @@
 namespace tacit::cli {
 namespace {
 
+// The other keys define the method, so only its name may change them.
 void add_recipe_flags(CLI::App& app, RunFlags& flags) {
-  const std::string group =
-      "Recipe keys (override the method; the defaults shown apply if the method does not set them)";
+  const std::string group = "Optimizer and seed (for all methods; the defaults apply if a method sets none)";
+  const std::map<std::string_view, std::string> names = {
+      {"inner", "--inner"}, {"lr_scale", "--lr-scale"}, {"seed", "--seed"}};
   for (const RecipeKey& key : recipe_keys()) {
-    const std::string name(key.name);
-    if (name == "description") continue;
-    std::string dashed = name;
-    std::replace(dashed.begin(), dashed.end(), '_', '-');
-    const std::string flag_names = dashed == name ? "--" + name : fmt::format("--{},--{}", name, dashed);
+    if (!names.contains(key.name)) continue;
     app.add_option_function<std::string>(
-           flag_names, [&flags, name](const std::string& text) { flags.recipe[name] = text; },
+           names.at(key.name),
+           [&flags, &key](const std::string& text) { flags.recipe[std::string(key.name)] = text; },
            std::string(key.help))
         ->default_str(get(Recipe{}, key))
         ->group(group);
   }
   app.add_option("--lr", flags.lr, "Learning rate of the inner optimizer")->group(group);
-  app.add_option("--period", flags.period, "Shorthand for --schedule 'every(PERIOD)'")->group(group);
 }
 
 // Returns the finite number in `text`, or NaN.
@@ -123,10 +121,13 @@ void add_run_flags(CLI::App& app, RunFlags& flags) {
 }
 
 Recipe resolve_recipe(const RunFlags& flags, const std::string& method) {
-  Recipe recipe = load_recipe(method);
-  for (const auto& [key, text] : flags.recipe) set(recipe, key, text);
-  if (flags.period) set(recipe, "schedule", fmt::format("every({})", *flags.period));
-  if (flags.lr) adjust(recipe, "lr", *flags.lr);
+  Recipe recipe = load_recipe(method, [&flags](Recipe& base) {
+    for (const auto& [key, text] : flags.recipe) set(base, key, text);
+    if (flags.lr) adjust(base, "lr", *flags.lr);
+  });
+  // The method may have replaced the inner optimizer, whose first parameter is the learning rate.
+  const auto is_lr = [](const Argument& argument) { return argument.name.empty() || argument.name == "lr"; };
+  if (flags.lr && std::ranges::none_of(recipe.inner.args, is_lr)) adjust(recipe, "lr", *flags.lr);
   return recipe;
 }
 
@@ -138,6 +139,18 @@ RunOptions resolve_options(const RunFlags& flags) {
 
 std::string method_name(const std::string& method) {
   return method.ends_with(".toml") ? std::filesystem::path(method).stem().string() : method;
+}
+
+std::string directory_name(const std::string& name) {
+  constexpr std::size_t max_length = 120;
+  std::string result;
+  for (const char c : name.substr(0, max_length)) {
+    const bool is_plain =
+        std::isalnum(static_cast<unsigned char>(c)) != 0 || c == '-' || c == '=' || c == '.';
+    if (is_plain || !result.ends_with('_')) result += is_plain ? c : '_';
+  }
+  if (result.ends_with('_')) result.pop_back();
+  return result;
 }
 
 void warn(const RunInfo& info) {

@@ -16,6 +16,10 @@ namespace tacit::cli {
 CLI::Validator at_least(long minimum);
 CLI::Validator above_zero();
 
+inline constexpr const char* method_help =
+    "A recipe's name (see tacit list recipes) or file, with any arguments, as in 'gossip-pga(period=8, "
+    "topology=ring)'";
+
 struct RunFlags : OutputFlags {
   std::string task = "mlp";
   std::string backend;  // empty means chosen for the launcher
@@ -26,13 +30,12 @@ struct RunFlags : OutputFlags {
   bool dry_run = false;
   std::map<std::string, std::string> recipe;  // recipe keys set by flags
   std::optional<double> lr;
-  std::optional<long> period;
 };
 
-// Adds a flag for every run option and every recipe key.
+// Adds a flag for every run option.
 void add_run_flags(CLI::App& app, RunFlags& flags);
 
-// Returns the method's recipe with the flag overrides applied.
+// Returns the method's recipe. Its own arguments take precedence over the flags.
 Recipe resolve_recipe(const RunFlags& flags, const std::string& method);
 RunOptions resolve_options(const RunFlags& flags);
 
@@ -44,6 +47,8 @@ void require_single_process(const std::string& command, const std::string& backe
 
 // Returns the method's name; for a TOML file, this is the file's stem.
 std::string method_name(const std::string& method);
+// Returns a name without the characters that would be awkward in a path.
+std::string directory_name(const std::string& name);
 
 // Prints the warnings about a run's configuration.
 void warn(const RunInfo& info);

@@ -66,6 +66,8 @@ std::vector<std::string> rank_command(const LaunchFlags& flags) {
   if (words.size() == 1 || words[1] != "--") words.insert(words.begin() + 1, "--");
   if (flags.is_module) words.insert(words.begin(), "-m");
   if (!flags.state_location.empty()) words.insert(words.begin(), "--state-location=" + flags.state_location);
+  if (!flags.settings.log_directory.empty())
+    words.insert(words.begin(), "--log-dir=" + flags.settings.log_directory);
   words.insert(words.begin(), {python_interpreter(), "-u", "-m", "tacit.run"});
   return words;
 }
@@ -99,8 +101,7 @@ tcp::JobOptions job_options(const LaunchFlags& flags) {
   options.machines = parse_number<int>(count).value_or(0);
   if (options.machines < 1 || (colon != std::string::npos && flags.machines.substr(colon + 1) != count))
     fail("launch: --nnodes must be one positive number, got {}", flags.machines);
-  if (options.method.ends_with(".toml"))  // the other machines may not have the file
-    options.method = try_read_file(options.method).value_or(options.method);
+  options.method = without_recipe_file(options.method);  // the other machines may not have it
   return options;
 }
 
@@ -281,7 +282,8 @@ void add_torchrun_flags(CLI::App& app, LaunchFlags& flags) {
       ->check(at_least(0))
       ->capture_default_str();
   add("log-dir", flags.settings.log_directory,
-      "Also append the output to rank.N.out and rank.N.err in this directory");
+      "Also append the output to rank.N.out and rank.N.err in this directory, and write a script's run log "
+      "to site.N");
   add("tee", flags.settings.tee,
       "Prefix the lines of standard output (1), standard error (2) or both (3) with the rank")
       ->check(CLI::Range(0, 3));
@@ -300,7 +302,7 @@ void add_script_flags(CLI::App& app, LaunchFlags& flags) {
   const auto add = [&app](const char* name, auto& value, const char* help) {
     return app.add_option(name, value, help)->group("Flags for a script");
   };
-  add("--method", options.method, "A name from `tacit list recipes`, or a TOML file")->capture_default_str();
+  add("--method", options.method, method_help)->capture_default_str();
   add("--ranks-per-site", options.ranks_per_site,
       "Let DDP span each N consecutive ranks (default: the ranks of each machine)")
       ->check(at_least(1));

@@ -5,12 +5,19 @@
 #include "base/error.h"
 #include "cli/command.h"
 #include "cli/signals.h"
+#include "method/recipe.h"
 #include "runner/last_status.h"
 
 namespace tacit::cli {
 
 void reject_unknown_flag(const CLI::App& app, const std::string& command, const std::string& flag) {
   const std::string unknown_name = flag.substr(0, flag.find('='));
+  std::string key = unknown_name.substr(std::min(unknown_name.find_first_not_of('-'), unknown_name.size()));
+  std::ranges::replace(key, '-', '_');
+  const bool takes_method = command == "run" || command == "compare" || command == "launch";
+  if (takes_method && (key == "period" || std::ranges::count(recipe_keys(), key, &RecipeKey::name) > 0))
+    fail("{}: unknown flag '{}'; pass it to the method, as in 'gossip-pga({}=...)'", command, unknown_name,
+         key);
   std::vector<std::string> known;
   for (const CLI::Option* option : app.get_options()) {
     for (const std::string& name : option->get_lnames()) known.push_back("--" + name);

@@ -6,6 +6,7 @@
 #include <numbers>
 
 #include "base/error.h"
+#include "base/text.h"
 #include "cli/cluster.h"
 #include "cli/command.h"
 #include "cli/flags.h"
@@ -112,7 +113,7 @@ Json json_of(const Estimate& estimate, long steps) {
     set_if_finite(document, "steps_max", estimate.steps->high * static_cast<double>(steps));
   }
   if (estimate.traffic.message) document["choice"] = choice_json(estimate.traffic);
-  if (!estimate.flags.empty()) document["flags"] = estimate.flags;
+  if (!estimate.arguments.empty()) document["arguments"] = estimate.arguments;
   if (estimate.faster_range && !estimate.faster_range->empty()) {
     document["faster_from_gbit_per_s"] = estimate.faster_range->from;
     set_if_finite(document, "faster_to_gbit_per_s", estimate.faster_range->to);
@@ -278,19 +279,19 @@ Json report_recommendation(const Planner& planner, std::vector<Estimate> estimat
   }
   const Recommendation recommendation = recommend(planner, estimates);
   const std::string recipe =
-      recommendation.recipe + (recommendation.flags.empty() ? "" : " " + recommendation.flags);
+      recommendation.recipe + (recommendation.arguments.empty() ? "" : "(" + recommendation.arguments + ")");
   const int nodes = (recommendation.one_machine ? planner.one_machine() : planner.parallel()).nodes;
   output.add_text(
       fmt::format("Use {}: {}.", recommendation.one_machine ? "one machine" : recipe, recommendation.reason));
   Json fields = {{"one_machine", recommendation.one_machine},
                  {"nodes", nodes},
                  {"recipe", recommendation.recipe},
-                 {"flags", recommendation.flags},
+                 {"method", recipe},
                  {"predicted_speedup", recommendation.speedup},
                  {"reason", recommendation.reason}};
   if (!flags.parameters) {
     const std::string command =
-        fmt::format("tacit run --task '{}' -n {} --method {}{}", flags.task, nodes, recipe,
+        fmt::format("tacit run --task '{}' -n {} --method {}{}", flags.task, nodes, shell_quote(recipe),
                     flags.inner.empty() ? "" : " --inner '" + flags.inner + "'");
     fields["command"] = command;
     output.add_text(command);

@@ -44,13 +44,15 @@ void show_claims(const std::vector<Claim>& claims, Json& result, CommandOutput& 
   Table table{{"claim", "measured", "expected", ""}, {}};
   result["claims"] = Json::array();
   for (const Claim& claim : claims) {
-    table.rows.push_back({claim.description, number_cell(claim.measured), format_expected(claim),
-                          claim.holds() ? "as expected" : "not as expected"});
+    table.rows.push_back(
+        {claim.description, number_cell(claim.measured), format_expected(claim), claim.verdict()});
     Json row = {{"claim", claim.description}};
     set_if_finite(row, "measured", claim.measured);
     set_if_finite(row, "low", claim.low);
     set_if_finite(row, "high", claim.high);
+    set_if_finite(row, "margin", claim.margin);
     row["as_expected"] = claim.holds();
+    row["verdict"] = claim.verdict();
     if (!claim.remark.empty()) row["remark"] = claim.remark;
     result["claims"].push_back(row);
   }
@@ -217,8 +219,10 @@ struct ReproduceFlags : OutputFlags {
 
 void execute(const ReproduceFlags& flags) {
   if (flags.name == prediction_experiment) return predict_hours(flags);
+  experiments::ExperimentOptions options = flags.options;
+  if (options.downloads && options.data.empty()) options.data = "data";
   for (const experiments::BuiltinExperiment& item : experiments::builtin_experiments()) {
-    if (item.name == flags.name) run_experiment(item.read(), flags.options, flags.name, flags);
+    if (item.name == flags.name) run_experiment(item.read(), options, flags.name, flags);
   }
 }
 
@@ -291,8 +295,11 @@ void add_reproduce_command(CLI::App& program) {
   app.add_option("--gbit-per-s", options.gbit_per_s, "Simulated link bandwidth in Gbit/s")
       ->capture_default_str();
   app.add_option("--data", options.data,
-                 "For lupa, a LIBSVM file such as a9a; for neural models, a directory with cifar10, mnist "
-                 "and tinyshakespeare (default: synthetic data)");
+                 "Directory of the data sets, or for lupa also a LIBSVM file (default: synthetic data)");
+  app.add_flag("--download", options.downloads,
+               "Download the data sets that the experiment needs and --data lacks; that defaults to `data`");
+  app.add_option("--mirror", options.mirror, "Download from this URL, with files such as mnist/FILE below it")
+      ->needs("--download");
   app.add_flag("--quick", options.quick, "Run a tenth of the steps with one repetition");
   app.add_flag("--full", options.full, "Use full-size models and run lengths; prints a time estimate first");
   app.add_option(

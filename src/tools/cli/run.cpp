@@ -97,7 +97,7 @@ Resumed find_resume_checkpoint(const TrainFlags& flags, Backend& backend) {
 std::filesystem::path output_directory(const TrainFlags& flags, const Recipe& recipe,
                                        const Resumed& checkpoint) {
   if (flags.out.empty() || !checkpoint || !checkpoint->belongs_to(flags.out))
-    return flags.prepare_directory(method_name(flags.method));
+    return flags.prepare_directory(directory_name(method_name(flags.method)));
   if (saved_recipe_if_different(*checkpoint, recipe)) {
     fail(
         "{} was written with a different recipe or seed; to resume from it with this one, use a different "
@@ -277,8 +277,7 @@ void execute(const TrainFlags& flags) {
 
 void add_run_command(CLI::App& program) {
   auto [app, flags] = add_command<TrainFlags>(program, "run", "Train with one method", execute);
-  app.add_option("--method", flags.method, "Recipe name (see tacit list recipes) or TOML file")
-      ->capture_default_str();
+  app.add_option("--method", flags.method, method_help)->capture_default_str();
   app.add_option("--save-every", flags.options.save_every,
                  "Steps between checkpoints; 0 saves only when the run is interrupted")
       ->capture_default_str()

@@ -4,18 +4,14 @@
 #include <cstring>
 #include <filesystem>
 
-#include "backends/identity.h"
 #include "base/error.h"
+#include "base/system.h"
 #include "cli/command.h"
 
 namespace tacit::cli {
 
-std::string python_interpreter() {
-  return process_environment()("TACIT_PYTHON").value_or("python3");
-}
-
 void add_trial_command(CLI::App& program) {
-  program.add_subcommand("trial", "Compare tacit with DDP on your PyTorch script, on this machine")
+  program.add_subcommand("trial", "Compare methods with DDP on your PyTorch script, on this machine")
       ->footer("For example: tacit trial --nnodes 2 --mbit 100 train.py (see tacit trial --help train.py)")
       ->callback([] { fail("trial: missing script; for example: tacit trial --mbit 100 train.py"); });
 }

@@ -122,14 +122,16 @@ class Mnist final : public ImageSource {
 class Cifar10 final : public ImageSource {
  public:
   explicit Cifar10(Args& args)
-      : directory_(args.text("path", required, "Directory with the dataset files")) {}
+      : directory_(args.text("path", required, "Directory with the dataset files")),
+        files_(
+            args.integer("files", 5, "Most training files to read, of 10,000 images each", between(1, 5))) {}
 
   ImageShape shape() const override { return {3, 32, 32, 10}; }
 
   // Only the first of the five training files is required.
   ImageSets load(Key /*key*/) const override {
     ImageSets sets;
-    for (int k = 1; k <= 5; ++k) {
+    for (long k = 1; k <= files_; ++k) {
       const std::string file = directory_ + "/data_batch_" + std::to_string(k) + ".bin";
       const bool present = std::filesystem::exists(file) || std::filesystem::exists(file + ".gz");
       if (k == 1 || present) add(file, sets.train);
@@ -159,6 +161,7 @@ class Cifar10 final : public ImageSource {
   }
 
   std::string directory_;
+  long files_;
 };
 
 // A directory with NumPy arrays of images (NCHW, or NHW for one channel) and labels.

@@ -80,6 +80,8 @@ struct ExperimentOptions {
   std::vector<int> nodes = {};
   long trials = 0, steps = 0, seed = 0;
   std::string part = {}, backend = {}, data = {};
+  bool downloads = false;  // data sets that `data` lacks
+  std::string mirror = {};
   double latency_us = 25, gbit_per_s = 1;
   bool full = false;                                       // use models of the paper's size
   bool quick = false;                                      // a tenth of the steps, one trial
@@ -188,8 +190,12 @@ struct Claim {
   double low = -std::numeric_limits<double>::infinity();  // inclusive
   double high = std::numeric_limits<double>::infinity();  // inclusive
   std::string remark = {};                                // explains a known discrepancy
+  double margin = unknown;  // of a one-sided t-test at the 5 % level, if there are several seeds
 
   [[nodiscard]] bool holds() const { return measured >= low && measured <= high; }
+  // Returns "as expected", "contradicted", or "inconclusive" if other seeds might well give the opposite.
+  // Without a margin, a claim that does not hold is just "not as expected".
+  [[nodiscard]] const char* verdict() const;
 };
 std::vector<Claim> evaluate_claims(const Panel& panel);
 // Returns the claims that can be evaluated without training.

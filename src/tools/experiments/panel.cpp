@@ -2,7 +2,9 @@
 #include <cmath>
 
 #include "data/logistic_samples.h"
+#include "experiments/data_sets.h"
 #include "experiments/experiment.h"
+#include "runner/table.h"
 #include "runner/write_file.h"
 
 namespace tacit::experiments {
@@ -79,21 +81,41 @@ std::string synthetic_libsvm(long seed) {
   return text;
 }
 
+// Returns the directory of a data set, after downloading it if that is allowed.
+std::filesystem::path require_data_set(const char* name, const ExperimentOptions& options) {
+  const std::filesystem::path directory = std::filesystem::path(options.data) / name;
+  std::error_code ignored;
+  if (exists(directory) && !is_empty(directory, ignored)) return directory;
+  if (!options.downloads) fail("{} does not contain {}; add --download to fetch it", options.data, name);
+  download(data_set(name), options.data, options.mirror);
+  return directory;
+}
+
+// Returns Claim::margin for a formula. Runs with the same seed are paired.
+double margin_of(const Formula& formula, FormulaContext context) {
+  constexpr std::array critical_values = {6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833};
+  std::vector<double> values;
+  const std::size_t seeds = context.runs().size();
+  if (seeds < 2) return unknown;
+  for (context.run = 0; context.run < seeds; ++context.run) values.push_back(formula(context));
+  return critical_values[std::min(seeds - 2, critical_values.size() - 1)] * mean_std(values).stddev /
+         std::sqrt(static_cast<double>(seeds));
+}
+
 // Returns the claim that one row ends with a better score than another, written as "PGA > gossip".
 Claim ranking_claim(const Panel& panel, const std::string& order) {
   const std::size_t separator = order.find(" > ");
   if (separator == std::string::npos)
     fail("invalid ranking '{}'; write BETTER > WORSE, such as PGA > gossip", order);
-  const FormulaContext better = FormulaContext{&panel}.select_row(order.substr(0, separator)),
-                       worse = FormulaContext{&panel}.select_row(order.substr(separator + 3));
-  const Formula ahead = parse_formula("improvement"), deviation = parse_formula("stddev(score)");
-  Claim claim{fmt::format("{} ahead of {}, {}", order.substr(0, separator), order.substr(separator + 3),
-                          panel.by_accuracy ? "accuracy points" : "loss"),
-              ahead(better) - ahead(worse), 0};
-  if (std::abs(claim.measured) < std::hypot(deviation(better), deviation(worse))) {
-    claim.remark = "within the variation between seeds";
-  }
-  return claim;
+  const std::string better = order.substr(0, separator), worse = order.substr(separator + 3);
+  const Formula lead = [&, improvement = parse_formula("improvement")](const FormulaContext& context) {
+    return improvement(context.select_row(better)) - improvement(context.select_row(worse));
+  };
+  return {.description = fmt::format("{} ahead of {}, {}", better, worse,
+                                     panel.by_accuracy ? "accuracy points" : "loss"),
+          .measured = lead({&panel}),
+          .low = 0,
+          .margin = margin_of(lead, {&panel})};
 }
 
 // Sets the accepted range for a value that is expected of every row. Both the value and its ratio to the
@@ -127,6 +149,8 @@ void add_claims(const Panel& panel, const Settings& keys, std::vector<Claim>& cl
         rows[k].empty() ? FormulaContext{&panel} : FormulaContext{&panel}.select_row(rows[k]);
     Claim claim{context.expand(keys.text("description")), number("value", context, unknown),
                 number("min", context, -unbounded), number("max", context, unbounded), keys.text("remark")};
+    claim.margin =
+        margin_of([&](const FormulaContext& one) { return number("value", one, unknown); }, context);
     if (!rows[k].empty()) claim.description = rows[k] + ": " + claim.description;
     if (!expected.empty()) {
       if (std::isnan(claim.measured) || std::isnan(expected[k])) continue;
@@ -141,17 +165,23 @@ void add_claims(const Panel& panel, const Settings& keys, std::vector<Claim>& cl
 
 }  // namespace
 
+const char* Claim::verdict() const {
+  if (std::min(std::abs(measured - low), std::abs(measured - high)) < margin) return "inconclusive";
+  if (holds()) return "as expected";
+  return std::isnan(margin) ? "not as expected" : "contradicted";
+}
+
 std::span<const Run> FormulaContext::runs() const {
   return current_row() == nullptr ? std::span<const Run>() : current_row()->runs;
 }
 
 std::span<const LogRecord> FormulaContext::records() const {
-  if (runs().empty()) return {};
+  if (runs().empty() || (run != all && run >= runs().size())) return {};
   return runs()[run == all ? 0 : run].records;
 }
 
 double FormulaContext::mean(const std::function<double(const Run&)>& get) const {
-  if (runs().empty()) return unknown;
+  if (runs().empty() || (run != all && run >= runs().size())) return unknown;
   if (run != all) return get(runs()[run]);
   double sum = 0;
   for (const Run& item : runs()) sum += get(item);
@@ -214,35 +244,28 @@ std::string FormulaContext::expand(std::string_view text) const {
 }
 
 std::string data_spec(std::string_view name, const ExperimentOptions& options) {
-  struct Data {
-    std::string_view name, path;  // `path` is relative to the user's data directory
-    const char *user_spec, *synthetic_spec;
-  };
-  constexpr Data known[] = {
-      {"images", "cifar10", "cifar10(path=\"{}\")",
-       "synthetic(size=32, channels=3, samples=20000, patterns=50)"},
-      {"digits", "mnist", "mnist(path=\"{}\")", "synthetic(samples=20000, patterns=20)"},
-      {"text", "tinyshakespeare/input.txt", "characters(path=\"{}\")", "synthetic(length=1000000)"}};
-  if (name == "libsvm") {
-    if (!options.data.empty()) return options.data;
-    const auto path = options.output_dir() / fmt::format("problem-{}.svm", options.seed);
-    if (!std::filesystem::exists(path)) write_file(path, synthetic_libsvm(options.seed));
-    return path.string();
+  const bool is_synthetic = options.data.empty();
+  const auto quoted_path = [](const std::filesystem::path& path) { return print(Value(path.string())); };
+  if (name == "images") {
+    if (is_synthetic) return "synthetic(size=32, channels=3, samples=20000, patterns=50)";
+    return fmt::format("cifar10(path={}, files={})", quoted_path(require_data_set("cifar10", options)),
+                       options.full ? 5 : 2);
   }
-  const std::filesystem::path directory = options.data;
-  const auto is_present = [&](const Data& data) {
-    return !directory.empty() && exists(directory / data.path);
-  };
-  for (const Data& data : known) {
-    if (data.name != name) continue;
-    if (!directory.empty() && std::none_of(std::begin(known), std::end(known), is_present)) {
-      fail("data: {} contains none of {}, {} and {}; omit --data to use synthetic images and text",
-           options.data, known[0].path, known[1].path, known[2].path);
-    }
-    return is_present(data) ? fmt::format(fmt::runtime(data.user_spec), (directory / data.path).string())
-                            : data.synthetic_spec;
+  if (name == "digits") {
+    if (is_synthetic) return "synthetic(samples=20000, patterns=20)";
+    return fmt::format("mnist(path={})", quoted_path(require_data_set("mnist", options)));
   }
-  return "";
+  if (name == "text") {
+    if (is_synthetic) return "synthetic(length=1000000)";
+    return fmt::format("characters(path={})",
+                       quoted_path(require_data_set("tinyshakespeare", options) / "input.txt"));
+  }
+  if (name != "libsvm") return "";
+  if (std::filesystem::is_regular_file(options.data)) return options.data;
+  if (!is_synthetic) return require_data_set("libsvm", options) / "a9a";
+  const auto path = options.output_dir() / fmt::format("problem-{}.svm", options.seed);
+  if (!std::filesystem::exists(path)) write_file(path, synthetic_libsvm(options.seed));
+  return path.string();
 }
 
 Column parse_column(const std::string& text) {

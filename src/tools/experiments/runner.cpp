@@ -11,13 +11,6 @@
 namespace tacit::experiments {
 namespace {
 
-LogRecord parse_log_record(const nlohmann::ordered_json& json) {
-  LogRecord record;
-  for (const MetricField& field : metric_fields())
-    field.set(record, json.value(std::string(field.name), field.is_integer ? 0 : unknown));
-  return record;
-}
-
 // Wraps a schedule and records the consensus distance before each global average. All nodes must run on one
 // thread; the first to reach a step records it.
 class RecordingState final : public ScheduleState {

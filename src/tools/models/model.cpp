@@ -17,9 +17,10 @@ struct Module {
 };
 
 Module unavailable(const std::string& reason) {
-  return {nullptr, fmt::format("none ({}); install libtorch-dev, then reconfigure and rebuild tacit "
-                               "(cmake -B build reports whether it was found)",
-                               reason)};
+  return {nullptr,
+          fmt::format("none ({}). In a clone of tacit, run `scripts/install-deps --libtorch`, and then "
+                      "install tacit again, with pip or with scripts/install",
+                      reason)};
 }
 
 Module load_module() {

@@ -58,10 +58,10 @@ Recommendation recommend_on_cluster(const Planner& planner, std::span<const Esti
     if (has_pilot && !candidate.steps) continue;
     if (best == nullptr || candidate.time_s(steps) < best->time_s(steps)) best = &candidate;
   }
-  if (best == nullptr) return {"parallel", parallel.flags, 1, "no other method could be evaluated"};
+  if (best == nullptr) return {"parallel", parallel.arguments, 1, "no other method could be evaluated"};
   const double speedup = parallel.time_s(steps) / best->time_s(steps);
   if (!(speedup > min_useful_speedup))
-    return {"parallel", parallel.flags, 1, explain_baseline(planner, estimates)};
+    return {"parallel", parallel.arguments, 1, explain_baseline(planner, estimates)};
   std::string reason = fmt::format(
       "it reaches the same loss {:.3g} times as fast as parallel SGD, which spends {:.0f} % of its time "
       "waiting for the network; it is faster {}",
@@ -71,12 +71,12 @@ Recommendation recommend_on_cluster(const Planner& planner, std::span<const Esti
     reason +=
         "; its steps are predicted by a model of transformer pretraining, which only a pilot run on a task "
         "can verify";
-  return {best->name, best->flags, speedup, reason};
+  return {best->name, best->arguments, speedup, reason};
 }
 
 // A built-in recipe with some keys overridden.
 struct Candidate {
-  std::string name, flags;
+  std::string name, arguments;
   Recipe recipe;
 };
 
@@ -85,11 +85,7 @@ Candidate with_overrides(const char* name,
   Candidate candidate{name, "", load_recipe(name)};
   for (const auto& [key, value] : keys) {
     set(candidate.recipe, key, value);
-    std::string flag(key);
-    std::replace(flag.begin(), flag.end(), '_', '-');
-    const char* quote = value.find('(') == std::string::npos ? "" : "'";
-    candidate.flags +=
-        fmt::format("{}--{} {}{}{}", candidate.flags.empty() ? "" : " ", flag, quote, value, quote);
+    candidate.arguments += fmt::format("{}{}={}", candidate.arguments.empty() ? "" : ", ", key, value);
   }
   return candidate;
 }
@@ -157,7 +153,7 @@ Estimate Planner::estimate_parallel(const std::string& name, const Cluster& clus
   const auto best =
       std::ranges::min_element(tuned_, {}, [&](const Method& method) { return step_s(method, overlapped); });
   Estimate estimate = estimate_cost(name, *best, overlapped);
-  if (estimate.nodes > 1) estimate.flags = fmt::format("--gradients '{}'", print(best->recipe.gradients));
+  if (estimate.nodes > 1) estimate.arguments = fmt::format("gradients={}", print(best->recipe.gradients));
   estimate.steps = StepRatio{};
   return estimate;
 }
@@ -275,8 +271,8 @@ Recommendation recommend(const Planner& planner, std::span<const Estimate> estim
   const std::string reason = fmt::format(
       "{}, it reaches the same loss in {:.5g} s; the best method considered for {} nodes, {}, takes {:.5g} s",
       accumulates ? "with gradient accumulation" : "according to the pilot run", alone_s, parallel.nodes,
-      best.flags.empty() ? best.recipe : "tuned " + best.recipe, best_s);
-  return {"parallel", alone.flags, parallel.time_s(steps) / alone_s, reason, true};
+      best.arguments.empty() ? best.recipe : "tuned " + best.recipe, best_s);
+  return {"parallel", alone.arguments, parallel.time_s(steps) / alone_s, reason, true};
 }
 
 std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {
@@ -293,7 +289,7 @@ std::optional<Estimate> tune_recipe(const Planner& planner, const Spec& inner) {
     Estimate estimate = planner.evaluate(candidate.name, method, best_s);
     if (!estimate.steps || !(estimate.time_s(1) < best_s)) continue;
     best_s = estimate.time_s(1);
-    estimate.flags = candidate.flags;
+    estimate.arguments = candidate.arguments;
     best = std::move(estimate);
   }
   return best;

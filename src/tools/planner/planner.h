@@ -39,7 +39,7 @@ struct BandwidthRange {
 };
 
 struct Estimate {
-  std::string name, flags;  // arguments for `tacit run --method`
+  std::string name, arguments;  // a recipe, and what its spec has in parentheses
   int nodes = 1;
   Footprint traffic;
   // Per step: total time, communication time, the part of it spent waiting, and the time in codecs.
@@ -98,10 +98,10 @@ class Planner {
 };
 
 struct Recommendation {
-  std::string recipe, flags;  // "parallel" if no other recipe is faster
-  double speedup = 1;         // predicted time-to-loss speedup over tuned parallel SGD
-  std::string reason;         // one sentence
-  bool one_machine = false;   // the recipe should run on one host instead of the cluster
+  std::string recipe, arguments;  // "parallel" if no other recipe is faster
+  double speedup = 1;             // predicted time-to-loss speedup over tuned parallel SGD
+  std::string reason;             // one sentence
+  bool one_machine = false;       // the recipe should run on one host instead of the cluster
 };
 
 // Picks the fastest method that has a step estimate. Without a step estimator, considers all methods and

@@ -35,9 +35,9 @@ struct PlotInfo {
 constexpr PlotInfo plot_infos[] = {
     {"train/loss", "Training loss", "Mean over nodes and over the batches since the previous log record",
      true},
-    {"val/loss", "Loss of the averaged model", "On the evaluation set", true},
-    {"perplexity", "Perplexity of the averaged model", "On the evaluation set", true},
-    {"val/accuracy", "Accuracy of the averaged model", "On the evaluation set", false},
+    {"val/loss", "Validation loss", "Of the averaged model, or as a script has printed it", true},
+    {"perplexity", "Validation perplexity", "Of the averaged model", true},
+    {"val/accuracy", "Validation accuracy", "Of the averaged model, or as a script has printed it", false},
     {"val/mse", "Distance from the optimum", "Squared distance, mean over nodes", true},
     {"comm/consensus_distance", "Consensus distance",
      "Mean squared distance of the nodes from their average (moving average)", true},
@@ -118,12 +118,10 @@ constexpr TimePart time_parts[] = {{"compute", "gradients", "perf/compute_second
 constexpr double bars_width = 300, bars_height = 80, bars_baseline = 100;
 constexpr std::size_t max_figures = 24;
 
+// Returns NaN for a script's log, which has only the waiting time.
 double total_seconds(const RunGroup& group) {
   double sum = 0;
-  for (const TimePart& part : time_parts) {
-    const double seconds = group.last(part.field).mean;
-    if (std::isfinite(seconds)) sum += seconds;
-  }
+  for (const TimePart& part : time_parts) sum += group.last(part.field).mean;
   return sum;
 }
 
@@ -133,7 +131,7 @@ std::string bar_row(const RunGroup& group, double longest_s) {
   for (const TimePart& part : time_parts) {
     const double seconds = group.last(part.field).mean;
     bars += fmt::format("<span class=\"{}\" style=\"width:{:.2f}%\"></span>", part.style,
-                        std::isfinite(seconds) ? 100 * seconds / longest_s : 0);
+                        100 * seconds / longest_s);
     cells += fmt::format("<td>{}</td>", format_cell(seconds, 3));
   }
   const double waited = group.last("comm/exposed_seconds").mean;
@@ -204,14 +202,16 @@ std::string node_figure(const RunGroup& group) {
 
 std::string time_section(std::span<const RunGroup> groups) {
   double longest_s = 0;
-  for (const RunGroup& group : groups) longest_s = std::max(longest_s, total_seconds(group));
+  for (const RunGroup& group : groups) longest_s = std::fmax(longest_s, total_seconds(group));
   if (!(longest_s > 0)) return "";
   std::string legend, header, rows;
   for (const TimePart& part : time_parts) {
     legend += fmt::format("<span class=\"{}\"></span>{} ", part.style, part.name);
     header += fmt::format("<th scope=\"col\">{}</th>", part.name);
   }
-  for (const RunGroup& group : groups) rows += bar_row(group, longest_s);
+  for (const RunGroup& group : groups) {
+    if (!std::isnan(total_seconds(group))) rows += bar_row(group, longest_s);
+  }
   return fmt::format(
       "<section><h2>Time breakdown</h2>\n<p class=\"key\">{}</p>\n"
       "<div class=\"wide\"><table><caption>Seconds, mean over nodes</caption><thead><tr>"
@@ -292,6 +292,7 @@ std::string draw_graph(const std::string& topology, const Graph& graph, int node
 // because its file is missing.
 std::string graph_figure(const std::string& topology, int nodes) {
   try {
+    if (has_extension(parse_spec(topology))) return "";
     const auto graph = topologies().make(topology)->build(nodes);
     std::string caption = fmt::format("{} nodes", nodes);
     if (nodes <= max_analyzed_nodes) {
@@ -342,8 +343,8 @@ std::string details(const RunGroup& group) {
 
 std::string reproduction_section(std::span<const RunGroup> groups) {
   std::string out =
-      "<section><h2>Reproducing these runs</h2>\n<p>Save a recipe as <code>recipe.toml</code> and run "
-      "<code>tacit run --method recipe.toml</code> with the task, backend and steps below.</p>\n";
+      "<section><h2>Reproducing these runs</h2>\n<p>Save a recipe as <code>recipe.toml</code> and pass "
+      "<code>--method recipe.toml</code>, with the task, backend and steps below.</p>\n";
   for (const RunGroup& group : groups) out += details(group);
   return out + "</section>\n";
 }
@@ -364,9 +365,14 @@ struct ResultColumn {
   std::string_view field, name;
   double unit = 1;
 };
-constexpr ResultColumn result_columns[] = {
-    {"val/loss", "loss"},  {"val/accuracy", "accuracy"},    {"val/mse", "error"},        {"step", "steps"},
-    {"time_s", "total s"}, {"comm/bytes", "MB sent", 1e-6}, {"train/dropped", "dropped"}};
+constexpr ResultColumn result_columns[] = {{"val/loss", "loss"},
+                                           {"val/accuracy", "accuracy"},
+                                           {"train/loss", "training loss"},
+                                           {"val/mse", "error"},
+                                           {"step", "steps"},
+                                           {"time_s", "total s"},
+                                           {"comm/bytes", "MB sent", 1e-6},
+                                           {"train/dropped", "dropped"}};
 
 std::string result_table(std::span<const RunGroup> groups, const TimeToLoss& comparison) {
   const bool has_threshold = groups.size() > 1 && !std::isnan(comparison.threshold);

@@ -139,8 +139,8 @@ std::string RunLog::caveat() const {
   const long last = logged_steps.empty() ? 0 : static_cast<long>(logged_steps.back());
   std::string text;
   if (stop_reason.empty()) {
-    text =
-        fmt::format("is incomplete at step {} of {}: it is still running or was interrupted.", last, steps);
+    text = fmt::format("is incomplete at step {}{}: it is still running or was interrupted.", last,
+                       steps > 0 ? fmt::format(" of {}", steps) : "");
   } else if (stop_reason != "finished" && stop_reason != "target_reached") {
     text = fmt::format("{} at step {} of {}.",
                        stop_reason == "out_of_data" ? "ran out of data" : "was stopped", last, steps);

@@ -1,5 +1,6 @@
 #include "runner/adjust.h"
 
+#include <algorithm>
 #include <cmath>
 
 #include "optimizers/optimizers.h"
@@ -7,18 +8,33 @@
 namespace tacit {
 namespace {
 
-template <class T>
-void adjust_policy(const Registry<T>& registry, Spec& policy, const std::string& name, double value) {
+void adjust_policy(const std::vector<Parameter>& known, Spec& policy, const std::string& name, double value) {
   std::vector<std::string> numeric_names;
-  for (const Parameter& parameter : registry.parameters(policy)) {
+  for (const Parameter& parameter : known) {
     const bool is_integer = parameter.type == "integer";
     if (!is_integer && parameter.type != "number") continue;
     numeric_names.push_back(parameter.name);
     if (parameter.name != name) continue;
     const Value converted = is_integer ? Value(static_cast<std::int64_t>(std::llround(value))) : Value(value);
-    return registry.set_argument(policy, name, converted);
+    return set_argument(policy, known, name, converted);
   }
   fail("{} has no numeric argument '{}'{}", policy.name, name, suggestion(name, numeric_names));
+}
+
+// Returns the key of the only component with this parameter, or else the inner optimizer's.
+std::string owner_of(const Recipe& recipe, const std::string& parameter) {
+  const auto has_it = [&](const std::vector<Parameter>& known) {
+    return std::ranges::count(known, parameter, &Parameter::name) > 0;
+  };
+  if (has_it(inner_optimizers().parameters(recipe.inner))) return "inner";
+  std::vector<std::string> owners;
+  for (const RecipeKey& key : recipe_keys()) {
+    const auto* const field = std::get_if<Spec Recipe::*>(&key.field);
+    if (field != nullptr && has_it(component_parameters(recipe, *field))) owners.emplace_back(key.name);
+  }
+  if (owners.size() > 1)
+    fail("'{0}' is ambiguous; write {1}.{0} or {2}.{0}", parameter, owners[0], owners[1]);
+  return owners.empty() ? "inner" : owners.front();
 }
 
 }  // namespace
@@ -26,7 +42,7 @@ void adjust_policy(const Registry<T>& registry, Spec& policy, const std::string&
 void adjust(Recipe& recipe, const std::string& name, double value) {
   const auto dot = name.find('.');
   const bool dotted = dot != std::string::npos;
-  const std::string owner = dotted ? name.substr(0, dot) : "inner";
+  const std::string owner = dotted ? name.substr(0, dot) : owner_of(recipe, name);
   const std::string parameter = dotted ? name.substr(dot + 1) : name;
   const RecipeKey* policy = nullptr;
   for (const RecipeKey& key : recipe_keys()) {
@@ -36,12 +52,10 @@ void adjust(Recipe& recipe, const std::string& name, double value) {
     if (key.name == owner && std::holds_alternative<Spec Recipe::*>(key.field)) policy = &key;
   }
   if (policy == nullptr) fail("unknown recipe policy '{}'; use POLICY.ARGUMENT, as in outer.momentum", owner);
-  Spec& spec = recipe.*std::get<Spec Recipe::*>(policy->field);
-  if (owner == "topology") return adjust_policy(topologies(), spec, parameter, value);
-  if (owner == "schedule") return adjust_policy(schedules(), spec, parameter, value);
-  if (owner == "outer") return adjust_policy(outer_optimizers(), spec, parameter, value);
-  if (owner == "inner") return adjust_policy(inner_optimizers(), spec, parameter, value);
-  adjust_policy(codecs(), spec, parameter, value);
+  const auto field = std::get<Spec Recipe::*>(policy->field);
+  adjust_policy(
+      owner == "inner" ? inner_optimizers().parameters(recipe.inner) : component_parameters(recipe, field),
+      recipe.*field, parameter, value);
 }
 
 Recipe recipe_with(std::initializer_list<std::pair<std::string_view, std::string>> keys) {

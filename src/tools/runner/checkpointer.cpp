@@ -20,7 +20,11 @@ std::string describe_state(const ReusableState& kept) {
 }
 
 ReusableState reusable_state(const Recipe& old_recipe, const Method& after) {
-  const Method before = after.with(old_recipe);
+  Recipe relevant;  // without extensions, which a checkpoint must not be able to load
+  relevant.inner = old_recipe.inner;
+  relevant.gradients = has_extension(old_recipe.gradients) ? Spec{"dense", {}} : old_recipe.gradients;
+  if (old_recipe.topology.name != "none") relevant.topology.name = "ring";
+  const Method before = after.with(relevant);
   const Recipe& new_recipe = after.recipe;
   const bool same_inner = old_recipe.inner.name == new_recipe.inner.name && after.inner->num_buffers() > 0 &&
                           before.inner->num_buffers() == after.inner->num_buffers();

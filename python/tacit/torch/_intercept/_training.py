@@ -64,6 +64,7 @@ class Training:
         self._parts: list[Part] = []
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
+        self._closed_bytes = 0.0  # sent by earlier parts
         self._unattached_steps = 0
         self._backward_passes = 0
         self._is_averaged = False
@@ -275,6 +276,19 @@ class Training:
             self._summary.report(self._parts, max(distances, default=0))
         self.close()
 
+    def communication(self) -> dict[str, float]:
+        """Return the log's metrics of all rounds so far. Only a site's first rank knows them."""
+        network = self.collectives.network
+        if network.rank != network.sites[network.site][0]:
+            return {}
+        counters = [part.progress() for part in self._parts]
+        return {
+            "comm/bytes": self._closed_bytes + sum(one["bytes"] for one in counters),
+            "comm/exposed_seconds": self.collectives.waited_s,
+            "comm/period": counters[0]["period"] if counters else 0,
+            "comm/averages": counters[0]["averages"] if counters else 0,
+        }
+
     def close(self) -> None:
         while self._parts:
             self._remove(self._parts[-1])
@@ -391,6 +405,8 @@ class Training:
         for part in parts:
             self.collectives.run("the first step after load_state_dict or a new wrapper")
             part.before_access()
+            if self.ranks.rank == 0:
+                self._closed_bytes += part.progress()["bytes"]
             self._remove(part)
 
     def _remove(self, part: Part) -> None:

@@ -1,8 +1,6 @@
 """The options of a script's job."""
 
 import argparse
-import os
-import pathlib
 from typing import NamedTuple
 
 
@@ -18,11 +16,7 @@ class Settings(NamedTuple):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the flags of `tacit launch` that torchrun does not have."""
     add = parser.add_argument
-    add(
-        "--method",
-        type=_read_recipe,
-        help="a name from `tacit list recipes`, or a TOML file (default: auto)",
-    )
+    add("--method", help="such as 'gossip-pga(period=8, topology=ring)' (default: auto)")
     add(
         "--ranks-per-site",
         type=int,
@@ -42,6 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=["device", "host"],
         help="where this machine keeps the state of `auto` (default: on the device if it fits)",
     )
+    add("--log-dir", help="write the run log of each of this machine's sites to LOG_DIR/site.N")
     add("--mbit", type=float, help="limit each site's bandwidth, in Mbit/s")
 
 
@@ -51,9 +46,3 @@ def given_options(arguments: argparse.Namespace) -> dict[str, object]:
         name: getattr(arguments, name) for name in (*Settings._fields, "ranks_per_site", "mbit")
     }
     return {name: value for name, value in values.items() if value is not None}
-
-
-def _read_recipe(method: str) -> str:
-    """Return a file's text, because the other machines may not have the file."""
-    is_file = method.endswith(".toml") and os.path.isfile(method)
-    return pathlib.Path(method).read_text() if is_file else method

@@ -22,6 +22,7 @@ from .._job._copies import copy_files
 from .._job._network import Network
 from .._job._settings import add_arguments, given_options
 from ._arguments import compare_arguments
+from ._recorder import Recorder, describe_run
 from ._script import Script
 from ._torchrun import avoid_libuv
 
@@ -47,7 +48,8 @@ def main() -> None:
         sys.exit(130)
 
     def run_to_the_end() -> None:
-        script.run()
+        with _logging(network, script, arguments.log_dir):
+            script.run()
         atexit._run_exitfuncs()  # they may still use the process group
 
     try:
@@ -92,6 +94,17 @@ def run_in_job(
             _leave(network)
 
 
+def _logging(
+    network: Network, script: Script, directory: str | None
+) -> contextlib.AbstractContextManager[object]:
+    """On the first rank of a site, write its run log if the user has asked for one."""
+    if directory is None or network.rank != network.sites[network.site][0]:
+        return contextlib.nullcontext()
+    method = network.settings.method if len(network.sites) > 1 else "parallel"
+    run = describe_run(method, script, len(network.sites)) | {"steps": network.settings.steps}
+    return Recorder(pathlib.Path(directory, f"site.{network.site}"), run)
+
+
 def _leave(network: Network) -> None:
     if Training.current:
         Training.current.close()
@@ -126,11 +139,10 @@ def _introduce(network: Network) -> None:
     if len(network.sites) == 1:
         inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")
         return
-    method = network.settings.method  # a name, or the text of a recipe
     inform(
         f"this is site {network.site} of {len(network.sites)}, with "
-        f"{len(network.sites[network.site])} of the job's {network.size} ranks"
-        + (f", and the method {method}" if "=" not in method else "")
+        f"{len(network.sites[network.site])} of the job's {network.size} ranks, and the method "
+        + network.settings.method
         + (f" (restart {network.restarts})" if network.restarts else "")
     )
     if tuple(map(int, torch.__version__.split(".")[:2])) > NEWEST_TESTED_TORCH:

@@ -1,70 +1,82 @@
-"""Runs a script, and logs the time and the loss of its steps for `tacit trial`."""
+"""Runs a script on one rank of `tacit trial`, with DDP or with tacit."""
 
 import argparse
 import json
+import math
 import os
 import pathlib
-import time
+import re
+import site
+import sys
 
-import torch
-
-from .._intercept._patches import observe_skipped_steps, observe_steps
-from .._replica._masters import optimized_parameters
 from .._replica._ranks import pause_at_exit
+from ._recorder import Recorder, describe_run
 from ._script import Script
 from ._torchrun import avoid_libuv
 
 
-class _Recorder:
-    """Follows the first optimizer. Its loss is the sum of those since the last step of any."""
+class _Output:
+    """Finds metrics in the lines that the machine's ranks add to their common log file."""
 
-    def __init__(self) -> None:
-        self._sizes: dict[int, int] = {}  # by the identity of each optimizer's first parameter
-        self._pending: list[torch.Tensor] = []
-        self._losses: list[torch.Tensor] = []
-        self._times_s: list[float] = []
+    def __init__(self, path: pathlib.Path, patterns: dict[str, str]) -> None:
+        self._file = path.open("rb")
+        self._patterns = patterns
+        self._partial_line = b""
+        self.latest: dict[str, float] = {}
 
-    def before_backward(self) -> None:
-        pass
+    def read_metrics(self) -> dict[str, float]:
+        *lines, self._partial_line = re.split(rb"[\r\n]", self._partial_line + self._file.read())
+        metrics = {}
+        for line in lines:
+            for name, pattern in self._patterns.items():
+                if match := re.search(pattern, line.decode(errors="replace")):
+                    metrics[name] = _parse_number(match[1] or "")
+        self.latest |= metrics
+        return metrics
 
-    def after_backward(self, loss: torch.Tensor | None) -> None:
-        if loss is not None:
-            self._pending.append(loss.float().sum())
 
-    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        pass
+def _parse_number(text: str) -> float:
+    try:
+        return float(text.rstrip("."))
+    except ValueError:
+        return math.nan
 
-    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        parameters = optimized_parameters(optimizer)
-        self._sizes[id(parameters[0])] = sum(p.nbytes for p in parameters if p.requires_grad)
-        if self._pending and id(parameters[0]) == next(iter(self._sizes)):
-            self._losses.append(torch.stack(self._pending).sum())
-            self._times_s.append(time.monotonic())
-        self._pending = []
 
-    def save(self, path: pathlib.Path) -> None:
-        record = {
-            "losses": list(map(float, self._losses)),
-            "times_s": [time_s - self._times_s[0] for time_s in self._times_s],
-            "gradient_bytes": sum(self._sizes.values()),
-        }
-        partial = path.with_suffix(".partial")
-        partial.write_text(json.dumps(record))
-        partial.replace(path)
+def _own_modules() -> list[str]:
+    """Return the files of the imported modules that are not installed, which a user may edit."""
+    installed = (sys.base_prefix + "/lib", *site.getsitepackages(), site.getusersitepackages())
+    files = (
+        getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
+    )
+    return [one for one in files if isinstance(one, str) and not one.startswith(installed)]
 
 
 def main() -> None:
     avoid_libuv()
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--directory", type=pathlib.Path)
+    parser.add_argument("--patterns", type=json.loads)
     Script.add_arguments(parser)
     arguments = parser.parse_args()
     pause_at_exit()
-    recorder = _Recorder()
-    observe_steps(recorder)
-    observe_skipped_steps(recorder)
-    Script.parse(arguments).run()
-    recorder.save(arguments.directory / f"rank{os.environ['RANK']}.json")
+    script = Script.parse(arguments)
+    rank = int(os.environ["RANK"])
+    output = _Output(arguments.directory / "machine0.log", arguments.patterns)
+    recorder = Recorder(
+        arguments.directory / f"ranks/{rank}",
+        describe_run("parallel", script, 1),
+        output.read_metrics if rank == 0 else dict,
+    )
+    with recorder:
+        script.run()
+    summary = {
+        "gradient_bytes": sum(recorder.gradient_bytes.values()),
+        "modules": _own_modules(),
+        "diverged_metrics": [name for name, one in output.latest.items() if not math.isfinite(one)],
+    }
+    partial = arguments.directory / f"ranks/{rank}.partial"
+    partial.write_text(json.dumps(summary))
+    partial.replace(partial.with_suffix(".json"))
 
 
 if __name__ == "__main__":

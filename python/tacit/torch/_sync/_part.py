@@ -207,6 +207,10 @@ class Part:
             return "averaged gradients"
         return f"{plan['bits']:.2g} bits per parameter with a period of {plan['period']}"
 
+    def progress(self) -> dict[str, float]:
+        """On the first rank of a site, return the session's counters."""
+        return self._driver.session.progress()
+
     def close(self) -> None:
         """Disconnect. Any rank may call this alone."""
         self._driver.close()

@@ -4,6 +4,7 @@
 
 #include "algorithms/compression/encoding.h"
 #include "algorithms/compression/factories.h"
+#include "algorithms/compression/stateless.h"
 #include "kernels/quantize.h"
 
 // Bucketed quantization. Each bucket is a float32 scale followed by low-bit codes, padded to a whole byte.
@@ -57,13 +58,21 @@ struct BucketFormat {
   }
 };
 
-class BucketCompressor final : public Compressor {
+class Buckets final : public extension::Codec {
  public:
-  explicit BucketCompressor(const BucketFormat& format) : format_(format) {}
+  explicit Buckets(const BucketFormat& format) : format_(format) {}
 
-  void encode(int /*pass*/, const StepKeys& keys, const CodecInput& v, Bytes& out) override {
-    assert(v.residual.empty() || v.residual.size() == v.input.size());
-    out.resize(format_.bytes(v.input.size()));
+  bool is_biased() const override { return !format_.stochastic; }
+  std::size_t message_bytes(std::size_t elements) const override { return format_.bytes(elements); }
+
+  void encode(ConstVec values, std::uint64_t seed, std::span<std::byte> out) const override {
+    encode_with_feedback(values, {{}, 1}, seed, out);
+  }
+
+  // The residual may be empty.
+  void encode_with_feedback(ConstVec input, const Feedback& feedback, std::uint64_t seed,
+                            std::span<std::byte> out) const override {
+    const CodecInput v{input, feedback.residual, feedback.decay};
     format_.for_each_bucket(v.input.size(), [&](std::size_t first, std::size_t size, std::size_t at) {
       const ConstVec values = accumulate_input(v, first, size);
       const float scale = format_.stochastic ? norm_scale(values) : max_abs_scale(values);
@@ -71,7 +80,7 @@ class BucketCompressor final : public Compressor {
       std::byte* const packed = out.data() + at + sizeof(float);
       if (scale > 0) {
         const Vec residual = v.residual.empty() ? Vec{} : v.residual.subspan(first, size);
-        quantize({values, residual, scale, first}, keys.local, packed);
+        quantize({values, residual, scale, first}, Key::from_state(seed), packed);
       } else {
         std::fill_n(packed, kernels::packed_bytes(size, format_.bits), std::byte{0});
       }
@@ -79,7 +88,6 @@ class BucketCompressor final : public Compressor {
   }
 
   void decode(ByteView message, float weight, Vec sum) const override {
-    expect_bytes(format_.codec, message, format_.bytes(sum.size()));
     format_.for_each_bucket(sum.size(), [&](std::size_t, std::size_t size, std::size_t at) {
       validate(message.subspan(at), size);
     });
@@ -161,9 +169,7 @@ std::unique_ptr<Codec> make_int8(Args& args) {
   const std::size_t length =
       args.integer("bucket", 512, "Number of elements that share a scale", at_least(1));
   const BucketFormat format{.codec = "int8", .length = length, .bits = 8, .stochastic = false};
-  auto codec = biased_codec(args);
-  codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
-  codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
+  auto codec = stateless_codec(args, std::make_shared<Buckets>(format));
   codec->encode_cost = {.vector_copies = 1.5};
   codec->decode_cost = {.vector_copies = 0.8};
   return codec;
@@ -174,9 +180,7 @@ std::unique_ptr<Codec> make_qsgd(Args& args) {
       "bits", 8, "Bits per element, including the sign; gives 2^(bits-1) - 1 levels", between(2, 8));
   const std::size_t length = args.integer("bucket", 512, "Number of elements that share a norm", at_least(1));
   const BucketFormat format{.codec = "qsgd", .length = length, .bits = bits, .stochastic = true};
-  auto codec = std::make_unique<Codec>();
-  codec->make_compressor = [=](const Layout&) { return std::make_unique<BucketCompressor>(format); };
-  codec->message_bytes = [=](const Layout& layout) { return format.bytes(layout.size()); };
+  auto codec = stateless_codec(args, std::make_shared<Buckets>(format));
   codec->encode_cost = {.vector_copies = 1.2};
   codec->decode_cost = {.vector_copies = 0.8};
   // Stochastic rounding with step h adds variance h^2 / 6 to standard normal values, or about h |v| if nearly

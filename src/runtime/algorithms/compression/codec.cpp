@@ -4,25 +4,26 @@
 
 #include "algorithms/compression/encoding.h"
 #include "algorithms/compression/factories.h"
+#include "algorithms/compression/stateless.h"
 #include "kernels/float16.h"
 
 namespace tacit {
 namespace codec {
 namespace {
 
-class CastCompressor final : public Compressor {
+class Cast final : public extension::Codec {
  public:
-  CastCompressor(DType dtype, std::string name) : dtype_(dtype), name_(std::move(name)) {}
+  explicit Cast(DType dtype) : dtype_(dtype) {}
 
-  void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
-    assert(v.residual.empty() && "casts do not use error feedback");
-    out.resize(v.input.size() * element_size(dtype_));
-    kernels::pack(dtype_, v.input.data(), v.input.size(), out.data());
+  bool is_biased() const override { return false; }  // too slightly for error feedback to pay
+  std::size_t message_bytes(std::size_t elements) const override { return elements * element_size(dtype_); }
+
+  void encode(ConstVec values, std::uint64_t /*seed*/, std::span<std::byte> message) const override {
+    kernels::pack(dtype_, values.data(), values.size(), message.data());
   }
 
   void decode(ByteView message, float weight, Vec sum) const override {
     const std::size_t element_bytes = element_size(dtype_);
-    expect_bytes(name_, message, sum.size() * element_bytes);
     std::array<float, 1024> values;  // fits in the L1 cache
     for (std::size_t begin = 0; begin < sum.size(); begin += values.size()) {
       const Vec block = sum.subspan(begin, std::min(values.size(), sum.size() - begin));
@@ -33,7 +34,6 @@ class CastCompressor final : public Compressor {
 
  private:
   DType dtype_;
-  std::string name_;  // for error messages
 };
 
 template <DType dtype>
@@ -43,11 +43,7 @@ std::unique_ptr<Codec> make_cast(Args& args) {
                   "Gradient bucket size in MB, sent while the backward pass continues; 0 sends "
                   "the whole gradient at once",
                   at_least(0));
-  auto codec = std::make_unique<Codec>();
-  codec->make_compressor = [name = args.owner()](const Layout&) {
-    return std::make_unique<CastCompressor>(dtype, name);
-  };
-  codec->message_bytes = [](const Layout& layout) { return layout.size() * element_size(dtype); };
+  auto codec = stateless_codec(args, std::make_shared<Cast>(dtype));
   if (dtype != DType::float32) {
     codec->encode_cost = {.vector_copies = 0.6};
     codec->decode_cost = {.vector_copies = 0.9};
@@ -80,7 +76,7 @@ const Registry<Codec>& codecs() {
       {"sparse", "The position and sign of the largest element in each group", make_sparse},
       {"radial", "Uncompressed; averages directions and norms separately (Decoupled DiLoCo)", make_radial},
   };
-  static constexpr Registry<Codec> registry("codec", items);
+  static constexpr Registry<Codec> registry("codec", items, make_extension_codec);
   return registry;
 }
 

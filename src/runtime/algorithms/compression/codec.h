@@ -97,6 +97,8 @@ struct Codec {
   // Whether `decode` yields a correction to the encoded vector instead of a replacement. Such a codec applies
   // only to gradients.
   bool decodes_correction = false;
+  // If a user has defined it, a hash of its results on a test vector, which the nodes compare. Otherwise 0.
+  std::uint64_t fingerprint = 0;
 };
 
 const Registry<Codec>& codecs();

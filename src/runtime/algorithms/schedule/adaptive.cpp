@@ -5,6 +5,8 @@
 #include <optional>
 #include <utility>
 
+#include "algorithms/schedule/period_rule.h"
+
 namespace tacit::schedule {
 namespace {
 
@@ -27,77 +29,45 @@ struct PeriodBounds {
 
 constexpr Range open_unit_interval{.low = 0, .high = 1, .low_open = true, .high_open = true};
 
-// Requests an average once a period has passed since the previous one was due, and on the last step of the
-// run.
-class AdaptiveState : public ScheduleState {
+// A rule whose periods stay within bounds, and which tolerates statistics that it cannot use.
+class BoundedRule : public PeriodRule {
  public:
-  AdaptiveState(const Horizon& horizon, PeriodBounds periods)
-      : periods_(periods), steps_(horizon.steps), period_(periods.initial_period) {}
+  explicit BoundedRule(PeriodBounds periods) : periods_(periods) {}
 
-  SyncAction at(long step) override {
-    const long remaining = steps_ - (step + 1);  // negative if the length of the run is unknown
-    const bool near_end = remaining > 0 && remaining < periods_.min_period;
-    return remaining == 0 || (step - last_average_step_ >= period_ && !near_end) ? begin_period(step)
-                                                                                 : SyncAction::none;
-  }
+  long start(const Run& /*run*/) override { return periods_.initial_period; }
   // Falls back to the initial period after three consecutive averages with unusable statistics.
-  void on_average(const AverageStats& stats) final {
+  Decision next(const Average& average) final {
     constexpr long patience = 3;
-    AverageStats adjusted = stats;
-    adjusted.step = last_average_step_;
-    const Choice choice = choose(adjusted);
-    if (choice.usable) {
-      unusable_count_ = 0;
-      set_period(choice.period, choice.reason);
-    } else if (++unusable_count_ >= patience) {
-      set_period(static_cast<double>(periods_.initial_period),
-                 {choice.reason.label, static_cast<double>(unusable_count_)});
+    std::optional<Decision> decision = choose(average);
+    unusable_count_ = decision ? 0 : unusable_count_ + 1;
+    if (!decision) {
+      const long period = unusable_count_ >= patience ? periods_.initial_period : average.period;
+      return {static_cast<double>(period), needs().loss ? "unusable loss" : "unusable consensus distance",
+              static_cast<double>(unusable_count_)};
     }
+    decision->period = std::clamp(decision->period, static_cast<double>(periods_.min_period), max_period());
+    return *decision;
   }
-  long period() const final { return period_; }
-  Reason reason() const final { return reason_; }
-  void serialize(Archive& archive) override {
-    archive.scalar("period", period_);
-    archive.scalar("last_average_step", last_average_step_);
-    archive.scalar("unusable_count", unusable_count_);
-  }
+  void serialize(extension::State& state) override { state.scalar("unusable_count", unusable_count_); }
 
  protected:
-  struct Choice {
-    double period;  // rounded up and clamped by the caller
-    Reason reason;
-    bool usable = true;
-  };
-  // Chooses the next period. `stats.step` is the step at which the average was due, even if it completed
-  // later.
-  virtual Choice choose(const AverageStats& stats) = 0;
-  [[nodiscard]] Choice keep_period() const { return {static_cast<double>(period_), reason_}; }
-  [[nodiscard]] Choice unusable(std::string_view label) const {
-    return {static_cast<double>(period_), {label}, false};
-  }
-  // Clamps before converting to an integer, because a ratio of losses can be infinite.
-  void set_period(double period, Reason reason) {
-    const auto next =
-        static_cast<long>(std::clamp(std::ceil(period), static_cast<double>(periods_.min_period),
-                                     static_cast<double>(periods_.max_period)));
-    if (next != period_) reason_ = reason;
-    period_ = next;
-  }
-  [[nodiscard]] long initial_period() const { return periods_.initial_period; }
-  [[nodiscard]] long max_period() const { return periods_.max_period; }
-  SyncAction begin_period(long step) {
-    last_average_step_ = step;
-    return SyncAction::parameters;
-  }
+  // Returns the next period, which may be out of bounds or infinite, or nullopt for unusable statistics.
+  virtual std::optional<Decision> choose(const Average& average) = 0;
+  static Decision keep_period(const Average& average) { return static_cast<double>(average.period); }
+  [[nodiscard]] double initial_period() const { return static_cast<double>(periods_.initial_period); }
+  [[nodiscard]] double max_period() const { return static_cast<double>(periods_.max_period); }
 
  private:
   PeriodBounds periods_;
-  long steps_;
-  long period_;
-  long last_average_step_ = -1;
-  long unusable_count_ = 0;  // consecutive averages with unusable statistics
-  Reason reason_{"schedule", 0};
+  std::int64_t unusable_count_ = 0;  // consecutive averages with unusable statistics
 };
+
+// Returns the schedule of a rule that is constructed from `settings`.
+template <class Rule, class State = RuleState, class... Settings>
+std::unique_ptr<Schedule> schedule_of(PeriodBounds periods, Settings... settings) {
+  return make_rule_schedule<State>([=] { return std::make_unique<Rule>(periods, settings...); },
+                                   periods.min_period);
+}
 
 bool usable_loss(double above_floor) {
   return std::isfinite(above_floor) && above_floor > 0;
@@ -113,10 +83,7 @@ double parse_exponent(Args& args, double default_value) {
                      between(0, 8));
 }
 
-// period = base * (initial loss / loss)^exponent. This uses the C library's pow, so nodes agree bitwise if
-// they run the same build.
-struct LossRule {
-  PeriodBounds periods;
+struct LossSettings {
   double exponent = 0;
   double loss_floor = 0;   // subtracted from the loss; a loss at or below it is unusable
   bool compounds = false;  // whether the base is the previous period instead of the initial one
@@ -124,69 +91,71 @@ struct LossRule {
   std::optional<long> warmup = 0;
 };
 
-class LossState final : public AdaptiveState {
+// Gossip-AGA (Chen et al. 2021, eq. 9) and adaptive LUPA-SGD: period = base * (initial loss / loss)^exponent.
+// This uses the C library's pow, so nodes agree bitwise if they run the same build.
+class LossRule final : public BoundedRule {
  public:
-  LossState(const Horizon& horizon, const LossRule& rule)
-      : AdaptiveState(horizon, rule.periods),
-        rule_(rule),
-        warmup_(rule.warmup.value_or(default_warmup(horizon))) {}
+  LossRule(PeriodBounds periods, const LossSettings& settings) : BoundedRule(periods), settings_(settings) {}
 
-  void serialize(Archive& archive) override {
-    AdaptiveState::serialize(archive);
-    archive.scalar("initial_loss", initial_loss_);
+  long start(const Run& run) override {
+    warmup_ = settings_.warmup.value_or(default_warmup(run));
+    return BoundedRule::start(run);
+  }
+  void serialize(extension::State& state) override {
+    BoundedRule::serialize(state);
+    state.scalar("initial_loss", initial_loss_);
   }
 
  private:
-  static long default_warmup(const Horizon& horizon) {
-    const long epochs = 5 * horizon.steps_per_epoch;
-    if (horizon.steps == 0) return epochs;
-    return epochs == 0 ? horizon.steps / 20 : std::min(epochs, horizon.steps / 20);
+  static long default_warmup(const Run& run) {
+    const long epochs = 5 * run.steps_per_epoch;
+    if (run.steps == 0) return epochs;
+    return epochs == 0 ? run.steps / 20 : std::min(epochs, run.steps / 20);
   }
 
-  Choice choose(const AverageStats& stats) override {
-    const double loss = stats.loss - rule_.loss_floor;
-    if (!usable_loss(loss)) return unusable("unusable loss");
-    if (initial_loss_ == 0 || stats.step < warmup_) {
+  std::optional<Decision> choose(const Average& average) override {
+    const double loss = average.loss - settings_.loss_floor;
+    if (!usable_loss(loss)) return std::nullopt;
+    if (initial_loss_ == 0 || average.step < warmup_) {
       initial_loss_ = initial_loss_ == 0 ? loss : (initial_loss_ + loss) / 2;
-      return keep_period();
+      return keep_period(average);
     }
-    const long base = rule_.compounds ? period() : initial_period();
-    return {std::pow(initial_loss_ / loss, rule_.exponent) * static_cast<double>(base),
-            {"loss ratio", loss / initial_loss_}};
+    const double base = settings_.compounds ? static_cast<double>(average.period) : initial_period();
+    return Decision(std::pow(initial_loss_ / loss, settings_.exponent) * base, "loss ratio",
+                    loss / initial_loss_);
   }
 
-  LossRule rule_;
-  long warmup_;
+  LossSettings settings_;
+  long warmup_ = 0;
   double initial_loss_ = 0;  // 0 until measured
 };
 
 // AdaComm (Wang and Joshi 2019): period = ceil(sqrt(F / F_0 * lr_0 / lr) * initial_period).
-class AdaCommState final : public AdaptiveState {
+class AdaCommRule final : public BoundedRule {
  public:
-  AdaCommState(const Horizon& horizon, PeriodBounds periods, double loss_floor)
-      : AdaptiveState(horizon, periods), loss_floor_(loss_floor) {}
+  AdaCommRule(PeriodBounds periods, double loss_floor) : BoundedRule(periods), loss_floor_(loss_floor) {}
 
-  void serialize(Archive& archive) override {
-    AdaptiveState::serialize(archive);
-    archive.scalar("initial_loss", initial_loss_);
-    archive.scalar("initial_lr", initial_lr_);
+  void serialize(extension::State& state) override {
+    BoundedRule::serialize(state);
+    state.scalar("initial_loss", initial_loss_);
+    state.scalar("initial_lr", initial_lr_);
   }
 
  private:
   // The initial loss and learning rate come from the same average. Averages with a zero learning rate are
   // ignored.
-  Choice choose(const AverageStats& stats) override {
-    const double loss = stats.loss - loss_floor_;
-    if (!usable_loss(loss)) return unusable("unusable loss");
-    if (!(stats.lr > 0)) return keep_period();
+  std::optional<Decision> choose(const Average& average) override {
+    const double loss = average.loss - loss_floor_;
+    if (!usable_loss(loss)) return std::nullopt;
+    if (!(average.lr > 0)) return keep_period(average);
     if (initial_loss_ == 0) {
       initial_loss_ = loss;
-      initial_lr_ = stats.lr;
-      return keep_period();
+      initial_lr_ = average.lr;
+      return keep_period(average);
     }
-    const double ratio = loss / initial_loss_ * (initial_lr_ / stats.lr);
-    if (!std::isfinite(ratio)) return unusable("unusable loss");
-    return {std::sqrt(ratio) * static_cast<double>(initial_period()), {"loss ratio", loss / initial_loss_}};
+    const double ratio = loss / initial_loss_ * (initial_lr_ / average.lr);
+    if (!std::isfinite(ratio)) return std::nullopt;
+    return Decision(std::sqrt(ratio) * initial_period(), "loss ratio", loss / initial_loss_);
   }
 
   double loss_floor_;
@@ -194,74 +163,74 @@ class AdaCommState final : public AdaptiveState {
   double initial_lr_ = 0;
 };
 
-struct VarianceRule {
-  PeriodBounds periods;
+struct VarianceSettings {
   double sampling = 0;  // fraction of the run
   double low = 0, high = 0;
   long warmup_epochs = 0;
 };
 
 // ADPSGD (Jiang and Agrawal 2020): keeps consensus distance / lr at its level from the sampling phase.
-class VarianceState final : public AdaptiveState {
+class VarianceRule final : public BoundedRule {
  public:
-  VarianceState(const Horizon& horizon, const VarianceRule& rule)
-      : AdaptiveState(horizon, rule.periods),
-        rule_(rule),
-        sampling_start_(rule.warmup_epochs * horizon.steps_per_epoch) {
-    if (horizon.steps > 0) sampling_start_ = std::min(sampling_start_, horizon.steps / 4);
-    sampling_end_ =
-        sampling_start_ + static_cast<long>(std::ceil(rule.sampling * static_cast<double>(horizon.steps)));
-    if (sampling_start_ > 0) set_period(1, {"first epoch", 0});
-  }
+  VarianceRule(PeriodBounds periods, const VarianceSettings& settings)
+      : BoundedRule(periods), settings_(settings) {}
 
-  SyncAction at(long step) override {
-    if (step == sampling_start_) set_period(static_cast<double>(initial_period()), {"end of first epoch", 0});
-    return AdaptiveState::at(step);
+  Needs needs() const override { return {.loss = false, .consensus_distance = true, .run_length = true}; }
+  long start(const Run& run) override {
+    sampling_start_ = settings_.warmup_epochs * run.steps_per_epoch;
+    if (run.steps > 0) sampling_start_ = std::min(sampling_start_, run.steps / 4);
+    sampling_end_ =
+        sampling_start_ + static_cast<long>(std::ceil(settings_.sampling * static_cast<double>(run.steps)));
+    return BoundedRule::start(run);
   }
-  void serialize(Archive& archive) override {
-    AdaptiveState::serialize(archive);
-    archive.scalar("target_distance_per_lr", target_);
-    archive.scalar("distance_samples", num_samples_);
+  long synchronous_steps() const override { return sampling_start_; }
+  void serialize(extension::State& state) override {
+    BoundedRule::serialize(state);
+    state.scalar("target_distance_per_lr", target_);
+    state.scalar("distance_samples", num_samples_);
   }
 
  private:
-  Choice choose(const AverageStats& stats) override {
-    if (stats.step < sampling_start_ || !(stats.lr > 0)) return keep_period();
+  std::optional<Decision> choose(const Average& average) override {
+    if (!(average.lr > 0)) return keep_period(average);
+    if (std::isnan(average.consensus_distance)) return std::nullopt;
     // Rounding can make a zero distance slightly negative.
-    const double distance = std::isnan(stats.consensus_distance) ? stats.consensus_distance
-                                                                 : std::max(0.0, stats.consensus_distance);
-    const double scaled = distance / stats.lr;
-    if (!std::isfinite(scaled)) return unusable("unusable consensus distance");
-    if (stats.step < sampling_end_) {
-      target_ += (scaled - target_) / static_cast<double>(++num_samples_);
-      return keep_period();
+    const double scaled = std::max(0.0, average.consensus_distance) / average.lr;
+    if (!std::isfinite(scaled)) return std::nullopt;
+    if (average.step < sampling_end_) {
+      ++num_samples_;
+      target_ += (scaled - target_) / static_cast<double>(num_samples_);
+      return keep_period(average);
     }
-    if (target_ == 0) return keep_period();
+    if (target_ == 0) return keep_period(average);
     const double ratio = scaled / target_;
-    const double change = ratio < rule_.low ? 1 : ratio > rule_.high ? -1 : 0;
-    return {static_cast<double>(period()) + change, {"consensus distance / target", ratio}};
+    long period = average.period;
+    if (ratio < settings_.low) ++period;
+    if (ratio > settings_.high) --period;
+    return Decision(static_cast<double>(period), "consensus distance / target", ratio);
   }
 
-  VarianceRule rule_;
-  long sampling_start_, sampling_end_;  // the period is 1 before this phase and adapts after it
-  double target_ = 0;                   // mean of consensus distance / lr during the sampling phase
-  long num_samples_ = 0;
+  VarianceSettings settings_;
+  long sampling_start_ = 0, sampling_end_ = 0;  // the period is 1 before this phase and adapts after it
+  double target_ = 0;                           // mean of consensus distance / lr during the sampling phase
+  std::int64_t num_samples_ = 0;
 };
 
 // QSR (Gu et al. 2024): period = max(initial_period, floor((alpha / lr)^2)), or initial_period while the
-// learning rate increases. The last average is at the end of the run.
-class QsrState final : public AdaptiveState {
+// learning rate increases.
+class QsrRule final : public BoundedRule {
  public:
-  QsrState(const Horizon& horizon, PeriodBounds periods, double alpha)
-      : AdaptiveState(horizon, periods), alpha_(alpha) {}
+  QsrRule(PeriodBounds periods, double alpha) : BoundedRule(periods), alpha_(alpha) {}
+
+  Needs needs() const override { return {.loss = false}; }
 
  private:
-  Choice choose(const AverageStats& stats) override {
-    const double lr = stats.lr;
-    if (lr > stats.previous_lr) return {static_cast<double>(initial_period()), {"lr increasing", lr}};
+  std::optional<Decision> choose(const Average& average) override {
+    const double lr = average.lr;
+    if (lr > average.previous_lr) return Decision(initial_period(), "lr increasing", lr);
     // Infinite if lr is 0, which means the rest of the run.
     const double quadratic = std::floor(alpha_ / lr * (alpha_ / lr));
-    return {std::max(static_cast<double>(initial_period()), quadratic), {"lr", lr}};
+    return Decision(std::max(initial_period(), quadratic), "lr", lr);
   }
 
   double alpha_;
@@ -269,46 +238,62 @@ class QsrState final : public AdaptiveState {
 
 // FDA (Theologitis et al. 2025): averages at a fixed period at first, to calibrate a drift threshold, and
 // then whenever the drift exceeds it.
-class FdaState final : public AdaptiveState {
+class FdaRule final : public BoundedRule {
  public:
-  FdaState(const Horizon& horizon, PeriodBounds periods, double theta)
-      : AdaptiveState(horizon, periods), theta_(theta) {
-    if (theta > 0) set_period(static_cast<double>(max_period()), {"drift", 0});
-  }
+  FdaRule(PeriodBounds periods, double theta) : BoundedRule(periods), theta_(theta) {}
 
-  SyncAction at(long step) override {
-    const bool drifted = theta_ > 0 && bound_ > theta_;
-    bound_ = 0;
-    return drifted ? begin_period(step) : AdaptiveState::at(step);
+  [[nodiscard]] double theta() const { return theta_; }
+
+  Needs needs() const override { return {.loss = false, .consensus_distance = true}; }
+  long start(const Run& run) override {
+    return theta_ > 0 ? std::lround(max_period()) : BoundedRule::start(run);
   }
-  void on_drift(double bound) override { bound_ = bound; }
-  void serialize(Archive& archive) override {
-    AdaptiveState::serialize(archive);
-    archive.scalar("theta", theta_);
-    archive.scalar("drift_bound", bound_);
-    archive.scalar("distance_sum", sum_);
-    archive.scalar("distance_samples", num_samples_);
+  void serialize(extension::State& state) override {
+    BoundedRule::serialize(state);
+    state.scalar("theta", theta_);
+    state.scalar("distance_sum", sum_);
+    state.scalar("distance_samples", num_samples_);
   }
 
  private:
-  Choice choose(const AverageStats& stats) override {
+  std::optional<Decision> choose(const Average& average) override {
     constexpr long samples = 8;
-    if (theta_ > 0) return keep_period();
-    if (!std::isfinite(stats.consensus_distance)) return unusable("unusable consensus distance");
-    sum_ += std::max(0.0, stats.consensus_distance);
-    if (++num_samples_ < samples || sum_ == 0) return keep_period();
+    if (theta_ > 0) return keep_period(average);
+    if (!std::isfinite(average.consensus_distance)) return std::nullopt;
+    sum_ += std::max(0.0, average.consensus_distance);
+    ++num_samples_;
+    if (num_samples_ < samples || sum_ == 0) return keep_period(average);
     theta_ = sum_ / static_cast<double>(num_samples_);
-    return {static_cast<double>(max_period()), {"drift threshold", theta_}};
+    return Decision(max_period(), "drift threshold", theta_);
   }
 
-  double theta_;      // 0 until calibrated
-  double bound_ = 0;  // the most recently reported drift bound
+  double theta_;  // 0 until calibrated
   double sum_ = 0;
-  long num_samples_ = 0;
+  std::int64_t num_samples_ = 0;
 };
 
-struct BudgetRule {
-  PeriodBounds periods;
+// Ends a period of an FdaRule early if the drift exceeds its threshold.
+class FdaState final : public RuleState {
+ public:
+  using RuleState::RuleState;
+
+  SyncAction at(long step) override {
+    const double theta = dynamic_cast<const FdaRule&>(rule()).theta();
+    const bool drifted = theta > 0 && bound_ > theta;
+    bound_ = 0;
+    return drifted ? begin_period(step) : RuleState::at(step);
+  }
+  void on_drift(double bound) override { bound_ = bound; }
+  void serialize(Archive& archive) override {
+    RuleState::serialize(archive);
+    archive.scalar("drift_bound", bound_);
+  }
+
+ private:
+  double bound_ = 0;  // the most recently reported drift bound
+};
+
+struct BudgetSettings {
   double wait_fraction = 0, max_drift = 0;
 };
 
@@ -316,87 +301,96 @@ struct BudgetRule {
 //
 // Waiting takes a fraction f of the time if period = wait time / compute time per step * (1 - f) / f. An
 // asynchronous average stays in flight until the next one, so only the time beyond that counts as waiting.
-class BudgetState final : public AdaptiveState {
+class BudgetRule final : public BoundedRule {
  public:
-  BudgetState(const Horizon& horizon, const BudgetRule& rule)
-      : AdaptiveState(horizon, rule.periods), rule_(rule) {}
+  BudgetRule(PeriodBounds periods, const BudgetSettings& settings)
+      : BoundedRule(periods), settings_(settings) {}
 
-  long in_flight_steps(long delay) const override { return std::max(delay, period()); }
-
-  void serialize(Archive& archive) override {
-    AdaptiveState::serialize(archive);
-    archive.scalar("budget.period", budget_period_);
-    archive.scalar("budget.baseline_distance", baseline_);
-    archive.scalar("budget.peak_lr", peak_lr_);  // prefixed because the node stores its own peak
-    archive.scalar("budget.has_waited", has_waited_);
+  Needs needs() const override { return {.loss = false, .consensus_distance = true, .times = true}; }
+  void serialize(extension::State& state) override {
+    BoundedRule::serialize(state);
+    state.scalar("budget.period", budget_period_);
+    state.scalar("budget.baseline_distance", baseline_);
+    state.scalar("budget.peak_lr", peak_lr_);  // prefixed because the node stores its own peak
+    state.scalar("budget.has_waited", has_waited_);
   }
 
  private:
-  Choice choose(const AverageStats& stats) override {
-    if (!(stats.compute_s > 0)) return keep_period();  // no timings yet
-    const double distance_per_lr = std::max(0.0, stats.consensus_distance) / stats.lr;
-    if (baseline_ == 0 && std::isfinite(distance_per_lr)) baseline_ = distance_per_lr / stats.lr;
-    peak_lr_ = std::max(peak_lr_, stats.lr);
+  std::optional<Decision> choose(const Average& average) override {
+    if (!(average.compute_s > 0)) return keep_period(average);  // no timings yet
+    const double distance_per_lr = std::max(0.0, average.consensus_distance) / average.lr;
+    if (baseline_ == 0 && std::isfinite(distance_per_lr)) baseline_ = distance_per_lr / average.lr;
+    peak_lr_ = std::max(peak_lr_, average.lr);
     const double baseline = baseline_ * peak_lr_;  // discounts growth due to learning rate warmup
-    if (!std::exchange(has_waited_, true)) return keep_period();  // these timings predate the first average
-    const double ratio = stats.wait_s / stats.compute_s, current = static_cast<double>(period());
-    const double candidate = budget_period(ratio, static_cast<double>(stats.in_flight_steps));
+    if (std::exchange(has_waited_, 1) == 0) return keep_period(average);  // the timings predate any average
+    const double ratio = average.wait_s / average.compute_s, current = static_cast<double>(average.period);
+    const double candidate = budget_period(ratio, static_cast<double>(average.in_flight_steps));
     // Averaging with the previous value smooths out a single slow round.
     budget_period_ = budget_period_ == 0 ? candidate : (budget_period_ + candidate) / 2;
     // The distance grows linearly or quadratically with the period. The square root converges in both cases.
-    const double drift_period = std::sqrt(rule_.max_drift * baseline / distance_per_lr) * current;
+    const double drift_period = std::sqrt(settings_.max_drift * baseline / distance_per_lr) * current;
     if (distance_per_lr > 0 && drift_period < budget_period_)
-      return {drift_period, {"consensus distance / initial", distance_per_lr / baseline}};
-    return {budget_period_, {"wait fraction", ratio / (ratio + current)}};
+      return Decision(drift_period, "consensus distance / initial", distance_per_lr / baseline);
+    return Decision(budget_period_, "wait fraction", ratio / (ratio + current));
   }
   // Returns the period that meets the budget, given the wait and in-flight times in steps. If an asynchronous
   // round caused little waiting, its slack is unknown, so a 25% shorter period is tried.
   [[nodiscard]] double budget_period(double wait_steps, double in_flight_steps) const {
     constexpr double shrink_factor = 0.75;
-    if (in_flight_steps == 0) return wait_steps * (1 - rule_.wait_fraction) / rule_.wait_fraction;
-    return wait_steps < rule_.wait_fraction * in_flight_steps
-               ? shrink_factor * in_flight_steps
-               : (in_flight_steps + wait_steps) * (1 - rule_.wait_fraction);
+    const double fraction = settings_.wait_fraction;
+    if (in_flight_steps == 0) return wait_steps * (1 - fraction) / fraction;
+    return wait_steps < fraction * in_flight_steps ? shrink_factor * in_flight_steps
+                                                   : (in_flight_steps + wait_steps) * (1 - fraction);
   }
 
-  BudgetRule rule_;
+  BudgetSettings settings_;
   double budget_period_ = 0, baseline_ = 0, peak_lr_ = 0;
-  bool has_waited_ = false;  // whether an average has been waited for
+  std::int64_t has_waited_ = 0;  // 1 once an average has been waited for
+};
+
+// Keeps an asynchronous average in flight for the whole period.
+class BudgetState final : public RuleState {
+ public:
+  using RuleState::RuleState;
+
+  long in_flight_steps(long delay) const override { return std::max(delay, period()); }
 };
 
 }  // namespace
 
 // Adaptive LUPA-SGD (Haddadpour et al. 2019): period = ceil((F_0 / F)^(1/3) * initial_period).
 std::unique_ptr<Schedule> lupa(Args& args) {
-  LossRule rule;
-  rule.periods.parse_initial(args, 91);
-  rule.exponent = parse_exponent(args, 1.0 / 3);
-  rule.periods.parse_max(args, 1000);
-  rule.loss_floor = parse_loss_floor(args);
-  return make_schedule<LossState>({.is_adaptive = true, .wants_loss = true}, rule);
+  PeriodBounds periods;
+  LossSettings settings;
+  periods.parse_initial(args, 91);
+  settings.exponent = parse_exponent(args, 1.0 / 3);
+  periods.parse_max(args, 1000);
+  settings.loss_floor = parse_loss_floor(args);
+  return schedule_of<LossRule>(periods, settings);
 }
 
 // Gossip-AGA (Chen et al. 2021, eq. 9): period = ceil((F_0 / F)^(1/4) * initial_period).
 std::unique_ptr<Schedule> aga(Args& args) {
-  LossRule rule;
-  rule.periods.parse_initial(args, 4);
-  rule.exponent = parse_exponent(args, 0.25);
-  rule.compounds =
+  PeriodBounds periods;
+  LossSettings settings;
+  periods.parse_initial(args, 4);
+  settings.exponent = parse_exponent(args, 0.25);
+  settings.compounds =
       args.choice("base", {"first", "previous"}, "Period that the loss ratio multiplies") == "previous";
-  rule.periods.parse_max(args, 64);
-  rule.warmup =
+  periods.parse_max(args, 64);
+  settings.warmup =
       args.integer("warmup", 0,
                    "Steps during which the period is fixed and the initial loss is smoothed; 0 means 5 "
                    "epochs, or 5% of the run if that is shorter or the task has no epochs",
                    between(0, 1e15));
-  if (rule.warmup == 0) rule.warmup.reset();
+  if (settings.warmup == 0) settings.warmup.reset();
   const std::string loss =
       args.choice("loss", {"mean", "batch"},
                   "Whether to use the mean loss since the previous average or the loss of the last batch");
-  rule.loss_floor = parse_loss_floor(args);
-  auto schedule = make_schedule<LossState>({.is_adaptive = true, .wants_loss = true}, rule);
+  settings.loss_floor = parse_loss_floor(args);
+  auto schedule = schedule_of<LossRule>(periods, settings);
   schedule->wants_last_loss = loss == "batch";
-  schedule->needs_run_length_or_epochs = !rule.warmup;
+  schedule->needs_run_length_or_epochs = !settings.warmup;
   return schedule;
 }
 
@@ -405,26 +399,27 @@ std::unique_ptr<Schedule> adacomm(Args& args) {
   periods.parse_initial(args, 16);
   periods.parse_max(args, 64);
   const double loss_floor = parse_loss_floor(args);
-  return make_schedule<AdaCommState>({.is_adaptive = true, .wants_loss = true}, periods, loss_floor);
+  return schedule_of<AdaCommRule>(periods, loss_floor);
 }
 
 std::unique_ptr<Schedule> variance(Args& args) {
-  VarianceRule rule;
-  rule.periods.parse_initial(args, 4, "Period in steps during the sampling phase");
-  rule.sampling =
+  PeriodBounds periods;
+  VarianceSettings settings;
+  periods.parse_initial(args, 4, "Period in steps during the sampling phase");
+  settings.sampling =
       args.number("sampling", 0.25, "Fraction of the run in which the target consensus distance is sampled",
                   open_unit_interval);
-  rule.low = args.number("low", 0.7, "Fraction of the target below which the period grows by 1",
-                         positive_fraction());
-  rule.high =
+  settings.low = args.number("low", 0.7, "Fraction of the target below which the period grows by 1",
+                             positive_fraction());
+  settings.high =
       args.number("high", 1.3, "Multiple of the target above which the period shrinks by 1", at_least(1));
-  rule.warmup_epochs = args.integer("first_epoch", 1,
-                                    "Initial epochs that average at every step, limited to a quarter of the "
-                                    "run; ignored if the task has no epochs",
-                                    between(0, 1e6));
-  rule.periods.parse_max(args, 1000);
-  return make_schedule<VarianceState>(
-      {.is_adaptive = true, .wants_consensus_distance = true, .needs_run_length = true}, rule);
+  settings.warmup_epochs =
+      args.integer("first_epoch", 1,
+                   "Initial epochs that average at every step, limited to a quarter of the "
+                   "run; ignored if the task has no epochs",
+                   between(0, 1e6));
+  periods.parse_max(args, 1000);
+  return schedule_of<VarianceRule>(periods, settings);
 }
 
 std::unique_ptr<Schedule> qsr(Args& args) {
@@ -434,7 +429,7 @@ std::unique_ptr<Schedule> qsr(Args& args) {
   periods.parse_initial(args, 4, "Initial and minimum period in steps");
   periods.min_period = periods.initial_period;
   periods.parse_max(args, 1'000'000'000);
-  return make_schedule<QsrState>({.min_period = periods.min_period}, periods, alpha);
+  return schedule_of<QsrRule>(periods, alpha);
 }
 
 std::unique_ptr<Schedule> fda(Args& args) {
@@ -446,17 +441,18 @@ std::unique_ptr<Schedule> fda(Args& args) {
   PeriodBounds periods;
   periods.parse_initial(args, 16, "Period in steps while theta is calibrated");
   periods.parse_max(args, 1000);
-  return make_schedule<FdaState>({.is_adaptive = true, .wants_consensus_distance = true, .wants_drift = true},
-                                 periods, theta);
+  auto schedule = schedule_of<FdaRule, FdaState>(periods, theta);
+  schedule->wants_drift = true;
+  return schedule;
 }
 
 std::unique_ptr<Schedule> budget(Args& args) {
-  BudgetRule rule;
-  PeriodBounds& periods = rule.periods;
-  rule.wait_fraction = args.number(
+  PeriodBounds periods;
+  BudgetSettings settings;
+  settings.wait_fraction = args.number(
       "wait_fraction", 0.1, "Target fraction of the time spent waiting for averages", open_unit_interval);
   periods.parse_initial(args, 4);
-  rule.max_drift = args.number(
+  settings.max_drift = args.number(
       "drift", 16, "Maximum of consensus distance / lr, as a multiple of its value in the first period",
       greater_than(0));
   periods.min_period = args.integer(
@@ -466,10 +462,7 @@ std::unique_ptr<Schedule> budget(Args& args) {
          periods.initial_period);
   }
   periods.parse_max(args, 1000);
-  auto schedule = make_schedule<BudgetState>(
-      {.is_adaptive = true, .wants_consensus_distance = true, .wants_times = true}, rule);
-  schedule->min_period = periods.min_period;
-  return schedule;
+  return schedule_of<BudgetRule, BudgetState>(periods, settings);
 }
 
 }  // namespace tacit::schedule

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "algorithms/schedule/adaptive.h"
+#include "algorithms/schedule/period_rule.h"
 
 namespace tacit {
 namespace schedule {
@@ -33,6 +34,20 @@ std::unique_ptr<Schedule> every(Args& args) {
   const long period =
       args.integer("period", required, "Number of steps between global averages", at_least(1));
   return make_schedule<EveryState>({.min_period = period}, period);
+}
+
+// LUPA-SGD (Haddadpour et al. 2019, Theorem 1): period = T^(2/3) / (nodes * batch size)^(1/3).
+std::unique_ptr<Schedule> lupa_fixed(Args& args) {
+  const double batch = args.number("batch", 1, "Batch size per node", at_least(1));
+  const double scale =
+      args.number("scale", 1, "Constant factor of the bound", {.low = 0, .high = 1e6, .low_open = true});
+  auto schedule = std::make_unique<Schedule>(Schedule{.needs_run_length = true});
+  schedule->start = [=](const Horizon& horizon) {
+    const auto steps = static_cast<double>(horizon.steps);
+    const long period = std::lround(scale * std::cbrt(steps * steps / (horizon.nodes * batch)));
+    return std::make_unique<EveryState>(horizon, std::max(1L, period));
+  };
+  return schedule;
 }
 
 // The next schedule counts its steps from the end of the warmup.
@@ -176,6 +191,7 @@ const Registry<Schedule>& schedules() {
       {"never", "No global averaging", never},
       {"every", "Global averaging with a fixed period", every},
       {"warmup", "Gradient averaging at first, then another schedule", warmup},
+      {"lupa_fixed", "The fixed period steps^(2/3) / (nodes * batch)^(1/3) (LUPA-SGD)", lupa_fixed},
       {"growing", "Linearly growing periods that fill the run (LUPA-SGD)", growing},
       {"lupa", "The period grows as the loss decreases, with exponent 1/3 (adaptive LUPA-SGD)", lupa},
       {"aga", "The period grows as the loss decreases, with exponent 1/4 (Gossip-AGA)", aga},
@@ -188,7 +204,7 @@ const Registry<Schedule>& schedules() {
        make_auto},
       {"stages", "A given period for each range of steps", stages},
   };
-  static constexpr Registry<Schedule> registry("schedule", items);
+  static constexpr Registry<Schedule> registry("schedule", items, make_extension_rule);
   return registry;
 }
 

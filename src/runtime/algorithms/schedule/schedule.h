@@ -141,6 +141,8 @@ struct Schedule {
   bool averages_gradients = false;
   // Whether decisions depend on measurements, in which case runs stacked into one vector would interfere.
   bool is_adaptive = false;
+  // Whether a user has defined it, so that the nodes must compare their decisions.
+  bool is_extension = false;
   // Whether it measures the link and chooses a MessagePlan.
   bool adapts_to_link = false;
   // The measurements that nodes must provide.

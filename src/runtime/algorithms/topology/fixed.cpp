@@ -65,24 +65,8 @@ std::unique_ptr<Graph> weighted_graph(int nodes, std::vector<Link> links, Stocha
   return std::make_unique<StaticGraph>(nodes, std::move(links), stochasticity);
 }
 
-std::unique_ptr<Graph> metropolis_graph(int nodes, std::vector<Edge> edges) {
-  for (Edge& edge : edges) edge = {std::min(edge.a, edge.b), std::max(edge.a, edge.b)};
-  std::erase_if(edges, [](const Edge& edge) { return edge.a == edge.b; });
-  std::sort(edges.begin(), edges.end());
-  edges.erase(std::unique(edges.begin(), edges.end()), edges.end());
-
-  std::vector<int> degree(nodes);
-  for (const Edge& edge : edges) {
-    ++degree[edge.a];
-    ++degree[edge.b];
-  }
-  std::vector<Link> links;
-  for (const auto& [a, b] : edges) {
-    const double weight = 1.0 / (1 + std::max(degree[a], degree[b]));
-    links.push_back({a, b, weight});
-    links.push_back({b, a, weight});
-  }
-  return weighted_graph(nodes, std::move(links));
+std::unique_ptr<Graph> metropolis_graph(int nodes, const std::vector<Edge>& edges) {
+  return weighted_graph(nodes, extension::metropolis(nodes, edges));
 }
 
 bool is_connected(const Graph& graph, int nodes) {

@@ -1,7 +1,6 @@
 // Building blocks for static topologies, whose W is the same in every round.
 #pragma once
 
-#include <compare>
 #include <memory>
 #include <vector>
 
@@ -9,27 +8,16 @@
 
 namespace tacit::topology {
 
-// A directed edge: node `to` applies `weight` to the model it receives from node `from`.
-struct Link {
-  int to, from;
-  double weight;
-  auto operator<=>(const Link&) const = default;
-};
+using extension::Edge;
+using extension::Link;
 
 // Builds a graph from distinct links without self-loops. Each self-weight makes its column sum to one after
 // rounding, so the mean (or the push-sum total) does not drift.
 std::unique_ptr<Graph> weighted_graph(int nodes, std::vector<Link> links,
                                       Stochasticity stochasticity = Stochasticity::doubly);
 
-// An undirected edge.
-struct Edge {
-  int a, b;
-  auto operator<=>(const Edge&) const = default;
-};
-
-// Builds a graph with Metropolis-Hastings weights, w_ij = 1 / (1 + max(degree_i, degree_j)). Ignores
-// self-loops and duplicate edges.
-std::unique_ptr<Graph> metropolis_graph(int nodes, std::vector<Edge> edges);
+// Builds a graph with the weights of extension::metropolis().
+std::unique_ptr<Graph> metropolis_graph(int nodes, const std::vector<Edge>& edges);
 
 // Returns whether the graph of round 0 is strongly connected.
 bool is_connected(const Graph& graph, int nodes);

@@ -297,12 +297,12 @@ class Matcha final : public Topology {
                           positive_fraction());
     seed_ = args.integer("seed", 0, "Random seed for the active matchings", at_least(0));
     base_ = topologies().make(base);
-    if (!base_->is_static()) fail("matcha: base must be a static topology, got {}; try ring", print(base));
   }
 
   std::optional<std::string> validate(int nodes) const override {
     if (nodes <= 1) return Topology::validate(nodes);
     if (const auto reason = base_->validate(nodes)) return "matcha: invalid base topology: " + *reason;
+    if (!base_->is_static(nodes)) return "matcha: base must be a static topology; try base=ring";
     const auto graph = base_->build(nodes);
     if (!undirected_edges(*graph, nodes)) {
       return fmt::format("matcha: base must be undirected, but is directed on {} nodes; try base=ring",
@@ -327,7 +327,7 @@ class Matcha final : public Topology {
                                          Key(seed_).at(Purpose::topology));
   }
 
-  bool is_static() const override { return false; }
+  bool is_static(int /*nodes*/) const override { return false; }
 
  private:
   std::unique_ptr<Topology> base_;

@@ -172,7 +172,7 @@ class Push final : public Topology {
     return std::make_unique<PushGraph>(nodes, nodes == 1 ? 0 : degree_, key);
   }
 
-  bool is_static() const override { return false; }
+  bool is_static(int /*nodes*/) const override { return false; }
 
  private:
   long degree_, seed_;

@@ -4,6 +4,7 @@
 
 #include "algorithms/topology/factories.h"
 #include "algorithms/topology/fixed.h"
+#include "algorithms/topology/linked.h"
 #include "base/key.h"
 
 namespace tacit {
@@ -31,9 +32,17 @@ namespace {
 
 using Edges = std::vector<Edge>;
 
+// Returns a `Host` for the links that a `Definition` lists.
+template <class Definition, class Host = Linked>
+std::unique_ptr<Topology> linked(Args& args) {
+  return std::make_unique<Host>(args.owner(), std::make_unique<Definition>());
+}
+
 // A symmetric topology with Metropolis-Hastings weights.
-class Undirected : public Topology {
-  std::unique_ptr<Graph> make_graph(int nodes) const final { return metropolis_graph(nodes, edges(nodes)); }
+class Undirected : public extension::Topology {
+  std::vector<Link> links(int nodes, long /*round*/) const final {
+    return extension::metropolis(nodes, edges(nodes));
+  }
   [[nodiscard]] virtual Edges edges(int nodes) const = 0;
 };
 
@@ -57,10 +66,12 @@ class Star final : public Undirected {
   }
 };
 
-// A grid that `wraps` is a torus. Along a side of length 2, both directions then lead to the same node.
+// Warns if a prime number of nodes reduces a grid to one row.
 template <bool wraps>
-class Grid final : public Undirected {
-  // Returns a warning if a prime number of nodes reduces the grid to one row.
+class OnRectangle final : public Linked {
+ public:
+  using Linked::Linked;
+
   std::optional<std::string> warning(int nodes) const override {
     if (nodes <= 2 || Rectangle(nodes).rows > 1) return std::nullopt;
     const char* const name = wraps ? "torus" : "grid";
@@ -68,6 +79,11 @@ class Grid final : public Undirected {
         "{}: {} is prime, so the {} degenerates to a {}, which mixes slowly; {} nodes would form a rectangle",
         name, nodes, name, wraps ? "ring" : "line", nodes + 1);
   }
+};
+
+// A grid that `wraps` is a torus. Along a side of length 2, both directions then lead to the same node.
+template <bool wraps>
+class Grid final : public Undirected {
   Edges edges(int nodes) const override {
     const auto [rows, columns] = Rectangle(nodes);
     Edges edges;
@@ -80,13 +96,19 @@ class Grid final : public Undirected {
   }
 };
 
-class Hypercube final : public Undirected {
+class OnPowerOfTwo final : public Linked {
+ public:
+  using Linked::Linked;
+
   std::optional<std::string> validate(int nodes) const override {
     if (nodes < 1 || std::has_single_bit(static_cast<unsigned>(nodes))) return Topology::validate(nodes);
     const auto below = std::bit_floor(static_cast<unsigned>(nodes));
     return fmt::format("hypercube: the number of nodes must be a power of two, got {}; try {} or {}", nodes,
                        below, 2 * below);
   }
+};
+
+class Hypercube final : public Undirected {
   Edges edges(int nodes) const override {
     Edges edges;
     for (int i = 0; i < nodes; ++i) {
@@ -97,8 +119,8 @@ class Hypercube final : public Undirected {
 };
 
 // Node i receives from i - 2^t for all 2^t < n. These nodes are distinct for every n.
-class Exponential final : public Topology {
-  std::unique_ptr<Graph> make_graph(int nodes) const override {
+class Exponential final : public extension::Topology {
+  std::vector<Link> links(int nodes, long /*round*/) const override {
     const int hops = std::bit_width(nodes - 1U);
     std::vector<Link> links;
     for (int i = 0; i < nodes; ++i) {
@@ -107,7 +129,7 @@ class Exponential final : public Topology {
         links.push_back({static_cast<int>(to), i, 1.0 / (hops + 1)});
       }
     }
-    return weighted_graph(nodes, std::move(links));
+    return links;
   }
 };
 
@@ -144,29 +166,12 @@ class Complete final : public Topology {
 
 // In round k, node i receives from i - 2^(k mod L), where L = ceil(log2 n). If n is a power of two, the
 // product over one period is exactly J.
-class OnePeerGraph final : public Graph {
- public:
-  explicit OnePeerGraph(int nodes) : nodes_(nodes), hops_(std::bit_width(nodes - 1U)) {}
-
-  void at(long round, int node, Neighbors& out) const override {
-    out.clear();
-    if (hops_ == 0) return;
-    const long hop = 1L << (round % hops_);
-    out.to.push_back((node + hop) % nodes_);
-    out.from.push_back((node + nodes_ - hop) % nodes_);
-    out.weights.push_back(0.5F);
-    out.self = 0.5F;
-  }
-  long period() const override { return hops_ == 0 ? 1 : hops_; }
-
- private:
-  int nodes_, hops_;
-};
-
-class OnePeer final : public Topology {
-  bool is_static() const override { return false; }
-  std::unique_ptr<Graph> make_graph(int nodes) const override {
-    return std::make_unique<OnePeerGraph>(nodes);
+class OnePeer final : public extension::Topology {
+  long rounds(int nodes) const override { return std::bit_width(nodes - 1U); }
+  std::vector<Link> links(int nodes, long round) const override {
+    std::vector<Link> links;
+    for (int i = 0; i < nodes; ++i) links.push_back({static_cast<int>((i + (1L << round)) % nodes), i, 0.5});
+    return links;
   }
 };
 
@@ -204,7 +209,7 @@ class Pairs final : public Topology {
  public:
   explicit Pairs(Args& args) : seed_(args.integer("seed", 0, "Random seed for the pairings", at_least(0))) {}
 
-  bool is_static() const override { return false; }
+  bool is_static(int /*nodes*/) const override { return false; }
 
  private:
   std::unique_ptr<Graph> make_graph(int nodes) const override {
@@ -220,25 +225,25 @@ class Pairs final : public Topology {
 const Registry<Topology>& topologies() {
   using namespace topology;
   static constexpr RegistryEntry<Topology> items[] = {
-      {"none", "No gossip", make<None>},
+      {"none", "No gossip", linked<None>},
       {"complete", "All-to-all; mixes in one round with n - 1 messages per node", make<Complete>},
-      {"ring", "The previous and the next node", make<Ring>},
+      {"ring", "The previous and the next node", linked<Ring>},
       {"grid", "Up to four neighbors on a grid that is as square as the number of nodes allows",
-       make<Grid<false>>},
-      {"torus", "A grid that wraps around", make<Grid<true>>},
-      {"exponential", "The nodes at distances 1, 2, 4, ..., all in every round", make<Exponential>},
+       linked<Grid<false>, OnRectangle<false>>},
+      {"torus", "A grid that wraps around", linked<Grid<true>, OnRectangle<true>>},
+      {"exponential", "The nodes at distances 1, 2, 4, ..., all in every round", linked<Exponential>},
       {"one_peer",
        "The nodes at distances 1, 2, 4, ..., one per round; averages exactly in k rounds on 2^k nodes",
-       make<OnePeer>},
+       linked<OnePeer>},
       {"pairs", "One random partner per round", make<Pairs>},
-      {"hypercube", "The nodes whose rank differs in one bit", make<Hypercube>},
-      {"star", "Every node is connected to node 0", make<Star>},
+      {"hypercube", "The nodes whose rank differs in one bit", linked<Hypercube, OnPowerOfTwo>},
+      {"star", "Every node is connected to node 0", linked<Star>},
       {"random", "A static random regular graph", make_random},
       {"push", "Random directed edges, resampled every round, with push-sum", make_push},
       {"matcha", "Random matchings of a graph within a communication budget (MATCHA)", make_matcha},
       {"file", "A weighted graph from a text file", make_file},
   };
-  static constexpr Registry<Topology> registry("topology", items);
+  static constexpr Registry<Topology> registry("topology", items, make_extension_topology);
   return registry;
 }
 

@@ -43,6 +43,8 @@ class Graph {
   // Returns the number of rounds after which W repeats, or 0 if it is resampled every round.
   [[nodiscard]] virtual long period() const { return 1; }
   [[nodiscard]] virtual Stochasticity stochasticity() const { return Stochasticity::doubly; }
+  // Returns a hash of all rounds, if the graph stores them.
+  [[nodiscard]] virtual std::uint64_t fingerprint() const { return 0; }
 };
 
 // The configuration of a topology.
@@ -56,7 +58,9 @@ class Topology {
   // Builds the graph. Throws Error if `nodes` is unsupported. A single node always gives W = [1].
   [[nodiscard]] std::unique_ptr<Graph> build(int nodes) const;
   // Returns whether W is the same in every round.
-  [[nodiscard]] virtual bool is_static() const { return true; }
+  [[nodiscard]] virtual bool is_static(int /*nodes*/) const { return true; }
+  // Returns whether a user has defined it, so that the nodes must compare their graphs.
+  [[nodiscard]] virtual bool is_extension() const { return false; }
 
  private:
   // Builds the graph for a supported number of nodes.

@@ -1,0 +1,169 @@
+"""Emulates the machines of `tacit trial` on this one."""
+
+import contextlib
+import json
+import math
+import os
+import pathlib
+import re
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ..._errors import Error, inform, warn
+from .._device import _streams
+from .._job._store import LOOPBACK
+from ._script import Script
+
+EXIT_S = 60  # for a script to exit after its end
+_SHOWN_LINES = 30
+_STOP_S = 10  # for a launcher to stop its ranks
+_PORTS = range(20_000, 29_000)  # below the ephemeral ones, and the defaults of launchers
+_VISIBLE_DEVICES = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}
+
+
+class Job(NamedTuple):
+    """All settings that determine a run."""
+
+    script: Script
+    nnodes: int
+    nproc_per_node: int
+    threads: int  # of each rank
+    tacit_flags: Mapping[str, object]  # empty for DDP
+    patterns: Mapping[str, str]  # of the metrics in the script's output
+
+
+class _Machine(NamedTuple):
+    """The launcher of an emulated machine."""
+
+    process: subprocess.Popen[bytes]
+    log: pathlib.Path
+    records: list[pathlib.Path]  # that its ranks save at the end of the script
+
+    @property
+    def has_finished(self) -> bool:
+        return all(path.exists() for path in self.records)
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether a signal has ended a rank, as when Gloo aborts at the interpreter's exit."""
+        return bool(re.search(r"tacit: rank \d+ .* was killed by signal", self.output()))
+
+    def output(self) -> str:
+        return self.log.read_text(errors="replace")
+
+
+def run_job(job: Job, directory: pathlib.Path, limit_s: float = math.inf) -> None:
+    """Leave each machine's output in an empty directory, and each rank's files in its `ranks`."""
+    options = [f"--directory={directory}", f"--patterns={json.dumps(job.patterns)}"]
+    recorder = Script(f"{__package__}._record", True, [*options, *job.script.command()])
+    launcher = _launcher(job)
+    os.environ["TACIT_SECRET"] = secrets.token_hex(32)
+    machines = []
+    try:
+        for index in range(job.nnodes):
+            path = directory / f"machine{index}.log"
+            with path.open("w") as log:
+                process = subprocess.Popen(
+                    [*launcher, f"--node-rank={index}", *recorder.command()],
+                    env=_environment(index, job),
+                    stdin=subprocess.DEVNULL,  # nobody would see a prompt
+                    stdout=log,
+                    stderr=log,
+                )
+            ranks = range(index * job.nproc_per_node, (index + 1) * job.nproc_per_node)
+            records = [directory / f"ranks/{rank}.json" for rank in ranks]
+            machines.append(_Machine(process, path, records))
+        _wait(machines, limit_s, checks_end=bool(job.tacit_flags))
+    finally:
+        _stop([machine.process for machine in machines])
+    _, _, messages = machines[0].output().partition("this is site 0")
+    for line in messages.splitlines():
+        if "tacit: " in line:
+            inform(line.rpartition("tacit: ")[2])
+
+
+def count_gpus() -> int:
+    device = _streams.default_device()
+    return 0 if device.type == "cpu" else int(_streams.module_of(device).device_count())
+
+
+def _launcher(job: Job) -> list[str]:
+    options = {"master_addr": LOOPBACK, "master_port": _free_port(), "nnodes": job.nnodes}
+    options |= {"nproc_per_node": job.nproc_per_node, **job.tacit_flags}
+    flags = (f"--{key.replace('_', '-')}={value}" for key, value in options.items() if value)
+    if job.tacit_flags:
+        return [os.environ["TACIT_PROGRAM"], "launch", *flags]
+    return [sys.executable, "-m", f"{__package__}._torchrun", *flags]
+
+
+def _free_port() -> int:
+    """Return one that the kernel will not give to another socket while torchrun starts."""
+    while True:
+        port = secrets.choice(_PORTS)
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            return port
+
+
+def _environment(machine: int, job: Job) -> dict[str, str]:
+    """Give a machine its own GPUs, and its share of the cores."""
+    ranks = job.nproc_per_node
+    variables = {"OMP_NUM_THREADS": str(job.threads), **os.environ}
+    variables.pop("TACIT_INVITATION", None)
+    variables["TACIT_PYTHON"] = sys.executable
+    variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+    if name := _VISIBLE_DEVICES.get(_streams.default_device().type):
+        gpus = variables.get(name, ",".join(map(str, range(count_gpus())))).split(",")
+        variables[name] = ",".join(gpus[machine * ranks :][:ranks])
+    return variables
+
+
+def _wait(machines: list[_Machine], limit_s: float, checks_end: bool) -> None:
+    """Wait until the script has ended on all machines. Raise Error as soon as it fails on one.
+
+    A failure after its end only matters with `checks_end`, because tacit compares the weights then.
+    """
+    deadline_s = time.monotonic() + limit_s
+    while any(machine.process.poll() != 0 for machine in machines):
+        failed = [machine for machine in machines if machine.process.poll()]
+        for machine in failed:
+            if not machine.has_finished or (checks_end and not machine.has_crashed):
+                lines = machine.output().splitlines()[-_SHOWN_LINES:]
+                raise Error("\n".join([f"the run has failed. {machine.log} ends with:", *lines]))
+        is_late = time.monotonic() > deadline_s
+        if all(machine.has_finished for machine in machines):
+            deadline_s = min(deadline_s, time.monotonic() + EXIT_S)
+            if failed or is_late:
+                log = (failed or machines)[0].log
+                return warn(f"the script has finished, but has not exited cleanly; see {log}")
+        elif is_late:
+            raise Error(f"the run has not finished in time; see {machines[0].log}")
+        time.sleep(0.1)
+
+
+def _stop(launchers: list[subprocess.Popen[bytes]]) -> None:
+    """Stop the launchers that still run. Kill those that ignore it, and their descendants."""
+    for launcher in launchers:
+        launcher.terminate()
+    deadline_s = time.monotonic() + _STOP_S
+    for launcher in launchers:
+        try:
+            launcher.wait(deadline_s - time.monotonic())
+        except subprocess.TimeoutExpired:
+            for pid in _process_tree(launcher.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            launcher.wait()
+
+
+def _process_tree(pid: int) -> list[int]:
+    children: list[str] = []
+    with contextlib.suppress(OSError):  # it has exited
+        for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
+            children += path.read_text().split()
+    return [pid, *(one for child in children for one in _process_tree(int(child)))]

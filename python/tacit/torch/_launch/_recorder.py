@@ -1,0 +1,133 @@
+"""Writes the run log of a script, from what one rank knows without communication."""
+
+import math
+import os
+import pathlib
+import shlex
+import time
+from collections.abc import Callable, Mapping
+
+import torch
+
+from ..._errors import Error, warn
+from ..._ffi._log import RunLog
+from .._intercept._patches import observe_skipped_steps, observe_steps
+from .._intercept._training import Training
+from .._replica._masters import optimized_parameters
+from ._script import Script
+
+_RECORDS_PER_DOUBLING = 16  # of the steps, whose total is unknown
+_MAX_INTERVAL = 256  # steps
+
+
+def describe_run(method: str, script: Script, nodes: int) -> dict[str, object]:
+    """Return the description that `RunLog` takes."""
+    task = shlex.join(word for word in script.command() if word != "--")
+    run = {"method": method, "name": method, "task": task, "backend": "tacit launch"}
+    return {**run, "nodes": nodes, "steps": 0, "seed": 0}
+
+
+class Recorder:
+    """Follows the first optimizer. Its loss is the sum of those since the last step of any.
+
+    Times count from the end of the first step. Use it as a context manager around the script.
+
+    Args:
+        directory: That of the log.
+        run: The log's description.
+        read_metrics: Returns any that the script has reported since the last call. They belong to
+            the latest step, so a step's record is written only after the next one.
+
+    Attributes:
+        gradient_bytes: The size of the gradients, by the identity of each optimizer's first
+            parameter.
+    """
+
+    def __init__(
+        self,
+        directory: pathlib.Path,
+        run: Mapping[str, object],
+        read_metrics: Callable[[], dict[str, float]] = dict,
+    ) -> None:
+        self.gradient_bytes: dict[int, int] = {}
+        self._log = RunLog(directory, run)
+        self._read_metrics = read_metrics
+        self._pid = os.getpid()
+        self._pending: list[torch.Tensor] = []  # the losses of this step's passes
+        self._losses: list[torch.Tensor] = []  # of the steps since the last record that has one
+        self._latest: dict[str, float] = {}  # the record of the latest step
+        self._period = 0.0  # in the last written record
+        self._origin_s = 0.0
+        self._has_warned = False
+
+    def __enter__(self) -> "Recorder":
+        observe_steps(self)
+        observe_skipped_steps(self)
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if os.getpid() != self._pid:
+            return
+        if error_type is None:
+            self._count_communication()
+            self._write(is_last=True)
+        self._latest = {}
+        self._attempt(lambda: self._log.close(has_finished=error_type is None))
+        self._pid = 0  # the script's exit handlers may take further steps
+
+    def before_backward(self) -> None:
+        if not self._pending:
+            self._count_communication()
+
+    def after_backward(self, loss: torch.Tensor | None) -> None:
+        if loss is not None:
+            self._pending.append(loss.float().sum())
+
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        pass
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        passes = self._pending
+        self._pending = []
+        parameters = optimized_parameters(optimizer)
+        key = id(parameters[0])
+        self.gradient_bytes[key] = sum(p.nbytes for p in parameters if p.requires_grad)
+        if not passes or key != next(iter(self.gradient_bytes)) or os.getpid() != self._pid:
+            return
+        self._write(is_last=False)
+        self._losses.append(torch.stack(passes).sum())
+        self._origin_s = self._origin_s or time.monotonic()
+        self._latest = {
+            "step": self._latest.get("step", 0) + 1,
+            "time_s": time.monotonic() - self._origin_s,
+        }
+
+    def _count_communication(self) -> None:
+        """Complete the latest step's record, between the end of its round and the next."""
+        if self._latest and Training.current:
+            self._latest |= Training.current.communication()
+
+    def _write(self, is_last: bool) -> None:
+        """Write the latest step's record if it is due, or if it has news."""
+        metrics = self._read_metrics()
+        if not self._latest:
+            return
+        step = int(self._latest["step"])
+        interval = 1 << max(0, (step // _RECORDS_PER_DOUBLING).bit_length() - 1)
+        if is_last or step % min(interval, _MAX_INTERVAL) == 0:
+            losses = list(filter(math.isfinite, torch.stack(self._losses).tolist()))
+            metrics["train/loss"] = sum(losses) / len(losses) if losses else math.nan
+            self._losses = []
+        period = self._latest.get("comm/period", 0)
+        if metrics or period != self._period:
+            self._period = period
+            self._attempt(lambda: self._log.write(self._latest | metrics))
+
+    def _attempt(self, action: Callable[[], None]) -> None:
+        """A full disk must not stop training."""
+        try:
+            action()
+        except Error as error:
+            if not self._has_warned:
+                warn(f"the run log is incomplete: {error}")
+            self._has_warned = True

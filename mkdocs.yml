@@ -48,9 +48,10 @@ nav:
       - Checking your GPUs: guides/gpus.md
       - Choosing a method: guides/choosing-a-method.md
       - Comparing methods: guides/experiments.md
+      - Adding a method: guides/extensions.md
       - Launching on a cluster: guides/multi-node.md
       - Checkpoints and fault tolerance: guides/fault-tolerance.md
-      - C, C++ and NumPy: guides/c-api.md
+      - C++, C and NumPy: guides/c-api.md
       - Troubleshooting: guides/troubleshooting.md
   - Concepts:
       - Methods: concepts/methods.md
@@ -60,6 +61,7 @@ nav:
   - Results:
       - Benchmarks: results/benchmarks.md
       - Paper reproductions: results/papers.md
+      - The papers' claims: results/claims.md
   - Reference:
       - Jobs: reference/ddp-jobs.md
       - Command line: reference/cli.md

@@ -1,7 +1,7 @@
-"""Runs the papers' experiments that have no stored result, and generates docs/results/papers.md
-from all results.
+"""Runs the papers' experiments that have no stored result, and generates their pages
+in docs/results.
 
-All experiments together take about five hours on two cores. To resume after an interruption, run
+All experiments together take about six hours on two cores. To resume after an interruption, run
 this without names.
 """
 
@@ -28,19 +28,7 @@ def main():
     if unknown := set(arguments.names) - set(experiments.EXPERIMENTS):
         parser.error(f"unknown experiment {unknown.pop()}")
     if not arguments.report:
-        data = Path(os.environ.get("TACIT_DATA", ""))
-        # Without a data set, `tacit reproduce` would train on synthetic data.
-        if missing := [
-            name
-            for name in ("cifar10", "mnist", "tinyshakespeare", "libsvm/a9a")
-            if not (data / name).exists()
-        ]:
-            sys.exit(f"Set TACIT_DATA to the directory that contains {', '.join(missing)}.")
-        if len(list((data / "cifar10").rglob("data_batch_*"))) != 2:
-            sys.exit(
-                f"The experiments use 20,000 images, so {data / 'cifar10'} must contain only the "
-                "first two training batches."
-            )
+        data = Path(os.environ.get("TACIT_DATA") or experiments.ROOT / "data")
         for name in arguments.names:
             experiments.archive(name)
         experiments.run_all(experiments.without_results(), data)

@@ -1,9 +1,11 @@
 """Runs `tacit reproduce` and stores its summaries."""
 
+import csv
 import json
 import os
 import queue
 import shutil
+import statistics
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,8 +13,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS, WORK = ROOT / "bench/results/papers", ROOT / "build/papers"
-DATA = "--data data"
+DATA = "--download"
 METRICS = {"train/loss": "train_loss", "val/loss": "loss", "val/accuracy": "accuracy"}
+CURVES = "step", "time_s", "train/loss", "comm/bytes", "comm/period"
+WITH_CURVES = "pga-accuracy", "adpsgd-long", "adpsgd-fit"
 
 # The arguments of `tacit reproduce`, and the minutes that an experiment takes on one core.
 EXPERIMENTS = {
@@ -20,6 +24,8 @@ EXPERIMENTS = {
     "figure1": ("", 1),
     "table5": ("", 1),
     "aga": ("", 1),
+    "pga-accuracy": ("", 25),
+    "pga-ring": ("", 12),
     "table7": (DATA, 100),
     "table10": (DATA, 55),
     "table11": (DATA, 50),
@@ -27,9 +33,11 @@ EXPERIMENTS = {
     "pga-gap": (DATA, 70),
     "pga-convnet": (DATA, 55),
     "adpsgd": ("", 1),
+    "adpsgd-long": ("", 7),
+    "adpsgd-fit": ("", 11),
     "adpsgd-images": (DATA, 30),
     "periods": (DATA, 15),
-    "lupa": ("--data data/libsvm/a9a", 1),
+    "lupa": (DATA, 1),
     "periods-screening": (DATA, 25),
     "a2sgd": ("", 1),
     "a2sgd-length": (DATA, 20),
@@ -62,11 +70,26 @@ def without_results():
     )
 
 
-def store(name, summary):
+def mean_curve(path, method):
+    """Returns the means over the seeds of a row's log records."""
+    by_step = {}
+    for record in csv.DictReader(path.read_text().splitlines()):
+        if record["method"] == method and record["train/loss"]:
+            by_step.setdefault(record["step"], []).append(record)
+    return {
+        key: [statistics.fmean(float(one[key]) for one in seeds) for seeds in by_step.values()]
+        for key in CURVES
+    }
+
+
+def store(name, directory):
     """Keeps what the page needs: the tables, the claims, and the final metrics of each seed."""
+    summary = json.loads((directory / "summary.json").read_text())
     for part in summary["results"]:
         for row in part.get("rows", []):
             del row["recipe_toml"]
+            if name in WITH_CURVES:
+                row["curve"] = mean_curve(directory / "curves.csv", row["method"])
             row["seeds"] = [
                 {METRICS[key]: value for key, value in record.items() if key in METRICS}
                 for record in row["seeds"]
@@ -107,7 +130,7 @@ def run(name, core):
         )
     if (directory / "findings.jsonl.partial").exists():
         raise KeyboardInterrupt
-    store(name, json.loads((directory / "summary.json").read_text()))
+    store(name, directory)
     if name != "hours":
         unfinished.replace(directory / "findings.jsonl")
     print(f"{name}: finished in {(time.monotonic() - start_s) / 60:.0f} minutes", flush=True)
@@ -117,6 +140,7 @@ def run_all(names, data):
     """Runs experiments in the given order, one on each core."""
     WORK.mkdir(parents=True, exist_ok=True)
     (WORK / "data").unlink(missing_ok=True)
+    data.mkdir(parents=True, exist_ok=True)
     (WORK / "data").symlink_to(data.resolve())
     cores = queue.Queue()
     for core in os.sched_getaffinity(0):

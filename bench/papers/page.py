@@ -1,4 +1,4 @@
-"""Generates the results page from papers.md.jinja and the stored results."""
+"""Generates the two results pages from their templates and the stored results."""
 
 import json
 import math
@@ -9,9 +9,9 @@ import jinja2
 
 from experiments import EXPERIMENTS, ROOT, command, result_file
 
-PAGE, CHART = ROOT / "docs/results/papers.md", ROOT / "docs/images/pga-gap.svg"
+PAGES = [ROOT / f"docs/results/{name}.md" for name in ("papers", "claims")]
 # Of a one-sided t-test at the 5 % level, by the number of seeds.
-T_CRITICAL = {3: 2.92, 4: 2.35, 5: 2.13}
+T_CRITICAL = {3: 2.92, 4: 2.35, 5: 2.13, 8: 1.89, 10: 1.83}
 
 
 class Sample(tuple):
@@ -22,6 +22,9 @@ class Sample(tuple):
 
     def __sub__(self, other):
         return Sample(a - b for a, b in zip(self, other, strict=True))
+
+    def __add__(self, offset):
+        return Sample(value + offset for value in self)
 
     def __truediv__(self, divisor):
         return Sample(value / divisor for value in self)
@@ -87,7 +90,7 @@ def expect(condition):
     return ""
 
 
-def render():
+def render(page):
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         undefined=jinja2.StrictUndefined,
@@ -101,49 +104,15 @@ def render():
     }
     minutes = {name: experiment[1] for name, experiment in EXPERIMENTS.items()}
     results = {name: read(name) for name in EXPERIMENTS}
-    return environment.get_template("papers.md.jinja").render(
+    return environment.get_template(f"{page.name}.jinja").render(
         results=results, command=command, minutes=minutes, expect=expect
     )
 
 
-def draw_gap(parts):
-    """Plots the accuracy of Gossip-PGA relative to parallel SGD against the two factors of
-    `pga-gap`.
-    """
-    from matplotlib import figure, rc_context
-
-    panels = {
-        "Batch size per node (20,000 images, augmented)": {
-            size: f"batch {size}" for size in (4, 16, 128)
-        },
-        "Training images (batch size 16, not augmented)": {
-            count: f"{count} images, no augmentation" for count in (4000, 8000, 20000)
-        },
-    }
-    chart = figure.Figure(figsize=(9, 3.4), layout="constrained")
-    for axes, (label, points) in zip(chart.subplots(ncols=2, sharey=True), panels.items()):
-        gaps = [
-            parts[name]["PGA"]["accuracy"] - parts[name]["parallel"]["accuracy"]
-            for name in points.values()
-        ]
-        axes.axhline(0, color="gray", linewidth=0.8)
-        axes.errorbar(
-            list(points),
-            [gap.mean for gap in gaps],
-            [gap.deviation for gap in gaps],
-            marker="o",
-            capsize=3,
-        )
-        axes.set(xscale="log", xlabel=label)
-        axes.set_xticks(list(points), [f"{x:,}" for x in points])
-        axes.minorticks_off()
-        axes.spines[["top", "right"]].set_visible(False)
-    chart.axes[0].set_ylabel("Gossip-PGA − parallel SGD (points)")
-    with rc_context({"svg.hashsalt": "tacit", "svg.fonttype": "none"}):
-        chart.savefig(CHART, metadata={"Date": None, "Creator": None})
-
-
 def write():
-    PAGE.write_text(render())
-    draw_gap(read("pga-gap"))
-    print(f"Wrote {PAGE}")
+    import figures  # needs Matplotlib
+
+    for page in PAGES:
+        page.write_text(render(page))
+        print(f"Wrote {page}")
+    figures.draw_all({name: read(name) for name in EXPERIMENTS})

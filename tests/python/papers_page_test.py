@@ -13,8 +13,9 @@ import experiments
 import page
 
 
-def test_the_page_is_up_to_date():
-    assert page.PAGE.read_text() == page.render(), "run scripts/bench papers --report"
+@pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
+def test_the_page_is_up_to_date(path):
+    assert path.read_text() == page.render(path), "run scripts/bench papers --report"
 
 
 @pytest.mark.parametrize(

@@ -72,8 +72,7 @@ class Result(NamedTuple):
 def collect(job: Job, directory: pathlib.Path, elapsed_s: float, arguments: list[str]) -> Result:
     """Merge the files of a finished job's ranks, and store the result for `find`.
 
-    Args:
-        arguments: Those of the script that may name its input files.
+    `arguments` are those of the script that may name its input files.
     """
     begin_ns = time.time_ns() - 1e9 * elapsed_s
     ranks = [directory / f"ranks/{rank}" for rank in range(job.nnodes * job.nproc_per_node)]

@@ -35,7 +35,7 @@ auto call_extension(const std::string& name, const Body& body) {
   }
 }
 
-class ExtensionArguments final : public extension::Arguments {
+class ExtensionArguments final : public extension::Arguments {  // NOLINT(*-virtual-class-destructor): final
  public:
   explicit ExtensionArguments(Args& args) : args_(args) {}
 

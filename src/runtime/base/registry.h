@@ -77,7 +77,7 @@ class Registry {
     return argument_index(spec, parameters(spec), name) < spec.args.size();
   }
   // Replaces that argument, or adds it.
-  void set_argument(Spec& spec, const std::string& name, Value value) const {
+  void set_argument(Spec& spec, const std::string& name, Value value) const {  // NOLINT(*-value-param): moved
     tacit::set_argument(spec, parameters(spec), name, std::move(value));
   }
 

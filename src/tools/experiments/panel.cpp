@@ -83,7 +83,7 @@ std::string synthetic_libsvm(long seed) {
 
 // Returns the directory of a data set, after downloading it if that is allowed.
 std::filesystem::path require_data_set(const char* name, const ExperimentOptions& options) {
-  const std::filesystem::path directory = std::filesystem::path(options.data) / name;
+  std::filesystem::path directory = std::filesystem::path(options.data) / name;
   std::error_code ignored;
   if (exists(directory) && !is_empty(directory, ignored)) return directory;
   if (!options.downloads) fail("{} does not contain {}; add --download to fetch it", options.data, name);

@@ -54,6 +54,12 @@ TEST(Plan, AcceptsParameterCountInsteadOfTask) {
   EXPECT_THAT(plan["recommendation"]["reason"], HasSubstr("only a pilot run on a task can verify"));
 }
 
+TEST(Plan, NamesTheMethodsWhosePeriodItAssumesToBeConstant) {
+  const ProcessResult result =
+      Program()({"plan", "gossip-aga", "gossip-pga", "--parameters", "25e6", "--step-ms", "150"});
+  EXPECT_THAT(result.out, HasSubstr("assume the first period for: gossip-aga."));
+}
+
 std::vector<std::string> at_gpt2_size(std::vector<std::string> args) {
   args.insert(args.end(), {"--parameters", "124e6", "--step-ms", "200", "--gbit", "0.1", "-n", "4"});
   return args;

@@ -1,4 +1,5 @@
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <chrono>
@@ -299,6 +300,17 @@ Json report_recommendation(const Planner& planner, std::vector<Estimate> estimat
   return fields;
 }
 
+void describe_adaptive_periods(const ClusterSetup& setup, CommandOutput& output) {
+  std::vector<std::string> names;
+  for (const auto& [name, method] : setup.methods) {
+    if (method.schedule->is_adaptive && !method.schedule->adapts_to_link) names.push_back(name);
+  }
+  if (names.empty()) return;
+  output.add_text(fmt::format(
+      "The traffic and time of a step assume the first period for: {}. `tacit compare` shows how it adapts.",
+      fmt::join(names, ", ")));
+}
+
 void execute(const PlanFlags& flags) {
   const ExitOnSignal exit_on_signal;
   const ClusterSetup setup = resolve_cluster_flags(flags);
@@ -320,6 +332,7 @@ void execute(const PlanFlags& flags) {
     if (estimate.traffic.message)
       output.add_text(fmt::format("On this network, {} {}.", estimate.name, choice_text(estimate.traffic)));
   }
+  describe_adaptive_periods(setup, output);
   if (flags.parameters && !flags.copy_gb_per_s)
     output.add_text(
         "By default, compression takes as long as on a CPU core. For auto on a GPU, set --copy-gb-per-s.");

@@ -269,9 +269,11 @@ Recommendation recommend(const Planner& planner, std::span<const Estimate> estim
   }
   const bool accumulates = alone.steps->high >= static_cast<double>(parallel.nodes) / alone.nodes;
   const std::string reason = fmt::format(
-      "{}, it reaches the same loss in {:.5g} s; the best method considered for {} nodes, {}, takes {:.5g} s",
+      "{}, it reaches the same loss in {:.5g} s; the best method considered for {} nodes, {}, takes {:.5g} "
+      "s{}",
       accumulates ? "with gradient accumulation" : "according to the pilot run", alone_s, parallel.nodes,
-      best.arguments.empty() ? best.recipe : "tuned " + best.recipe, best_s);
+      best.arguments.empty() ? best.recipe : "tuned " + best.recipe, best_s,
+      best_s < alone_s ? ", which is within 5 % of that" : "");
   return {"parallel", alone.arguments, parallel.time_s(steps) / alone_s, reason, true};
 }
 

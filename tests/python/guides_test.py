@@ -166,7 +166,7 @@ def test_the_first_machine_selects_the_method(first, other, tmp_path):
     assert "15 steps" in output and "The last plan" not in output  # only `auto` has one
 
 
-@runs(command="--ranks-per-site 1", code="averaged_model()")
+@runs(command="--log-dir logs", code="averaged_model()")
 def test_the_saved_model_is_the_average_of_the_ranks(command, code):
     # Gossip between two nodes leaves them equal, so they are moved apart.
     write_script(

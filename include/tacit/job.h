@@ -81,7 +81,8 @@ void tacit_job_close(tacit_job* job);
 typedef struct tacit_log tacit_log;
 
 /* Creates the directory, replaces any log in it, and stores the new one in `*log`, or null on failure. `run`
- * is a JSON object with "method", "name" (for reports), "task", "backend", "nodes", "steps" and "seed". */
+ * is a JSON object with "method", "name" (for reports), "task", "backend", "nodes", "steps" and "seed", and
+ * optionally a list of "warnings". */
 int tacit_log_open(const char* directory, const char* run, tacit_log** log);
 
 /* Appends a JSON object with metrics, such as {"step": 10, "train/loss": 2.5}. Steps must increase. */

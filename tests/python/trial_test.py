@@ -20,6 +20,7 @@ from launch_test import losses_of
 from tacit.torch._launch import _trial
 from tacit.torch._launch._record import _Output
 from tacit.torch._launch._recorder import Recorder, describe_run
+from tacit.torch._launch._results import Result
 from tacit.torch._launch._script import Script
 from training import recorded_warnings
 
@@ -57,18 +58,21 @@ def print_metrics(directory):
     weight = torch.zeros(1, requires_grad=True)
     optimizer = torch.optim.SGD([weight], 0)
     with path.open("w", buffering=1) as file:
-        output = _Output(path, {"val/loss": r"loss (\S+)"})
-        with Recorder(path.parent, RUN, output.read_metrics):
+        output = _Output(path)
+        with Recorder(path.parent, RUN, output.has_grown):
             for step in range(1, 204):
                 (weight + step).backward()
                 optimizer.step()
                 if step in (101, 203):
                     print(f"bar\rloss {step / 100}.", file=file)
+    return output.ends
 
 
 def test_a_printed_metric_belongs_to_the_step_before_it(tmp_path):
-    job.run(print_metrics, 1, directory=str(tmp_path))
-    records = {record["step"]: record for record in records_of(tmp_path)}
+    [ends] = job.run(print_metrics, 1, directory=str(tmp_path))
+    result = Result(records_of(tmp_path), 0, 0, ends)
+    result = result.with_metrics((tmp_path / "output").read_bytes(), {"val/loss": r"loss (\S+)"})
+    records = {record["step"]: record for record in result.records}
     assert {step: one["val/loss"] for step, one in records.items() if "val/loss" in one} == {
         101: 1.01,
         203: 2.03,
@@ -98,7 +102,8 @@ class FakeTrial:
 
     def _run_job(self, one, directory, _):
         self.jobs.append(one)
-        summary = {"gradient_bytes": 4, "modules": [], "diverged_metrics": []}
+        (directory / "machine0.log").write_text("score 0.5\n")
+        summary = {"gradient_bytes": 4, "modules": [], "output_ends": [[2, 10]]}
         for rank in range(one.nnodes):
             records = (
                 {"type": "metrics", "step": step, "time_s": step - 1}
@@ -184,6 +189,33 @@ def test_a_trial_reports_runs_that_cannot_be_compared(trial):
         trial("--force", "train.py")
     with pytest.raises(SystemExit, match="finds no number"):
         trial("--val-loss=loss (.*)", "train.py")
+
+
+def test_a_wrong_pattern_loses_neither_runs_nor_the_report(trial, capsys):
+    words = "--method=adpsgd", "train.py"
+    trial(*words)
+    with pytest.raises(SystemExit, match="finds no number"):
+        trial("--val-loss=loss (.*)", *words)
+    assert not trial.jobs and pathlib.Path("trial/report.html").exists()
+    assert trial("--val-loss=score (.*)", *words) == []
+    assert re.search(r"adpsgd +2 +2 +0.5", capsys.readouterr().out)
+
+
+def test_the_report_agrees_with_the_table_and_the_script(trial, capsys):
+    trial.losses = lambda one: [*18 * [3], 1.25, 1.5]
+    trial("train.py")
+    report = pathlib.Path("trial/report.html").read_text()
+    assert re.search(r"auto +20 +1.375", capsys.readouterr().out) and ">1.375<" in report
+    assert "its global batch may be smaller" in report
+    assert "inner =" not in report and "<dt>steps</dt><dd>20<" in report
+
+
+@pytest.mark.full
+def test_a_failure_under_torchrun_shows_the_error_of_the_script(tmp_path):
+    (tmp_path / "train.py").write_text("raise RuntimeError('no such operator')")
+    with Machine(tmp_path, PROGRAM, "trial", "--mbit=1", "--method=adpsgd", "train.py") as machine:
+        output = machine.finish(code=1)
+    assert "RuntimeError: no such operator" in output and "ChildFailedError" not in output
 
 
 @pytest.mark.parametrize("error", [tacit.Error("failed"), KeyboardInterrupt()])

@@ -25,6 +25,7 @@ int tacit_log_open(const char* directory, const char* run, tacit_log** log) {
     info.backend = json.at("backend");
     info.nodes = json.at("nodes");
     info.steps = json.at("steps");
+    info.warnings = json.value("warnings", info.warnings);
     std::filesystem::create_directories(directory);
     auto created = std::make_unique<tacit_log>(directory);
     created->summary.info = info;

@@ -188,8 +188,8 @@ struct Checker {
     }
     if (schedule.wants_consensus_distance && method.gossips()) {
       warn(
-          "schedule: {} attributes the consensus distance to local steps alone, but gossip reduces "
-          "it; periods will be longer than without a topology",
+          "schedule: {} reads the consensus distance, but gossip reduces it. A rule that assumes local steps "
+          "alone, like ADPSGD's, then chooses longer periods than with topology = \"none\"",
           name);
     }
   }

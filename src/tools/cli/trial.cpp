@@ -4,6 +4,7 @@
 #include <cstring>
 #include <filesystem>
 
+#include "backends/identity.h"
 #include "base/error.h"
 #include "base/system.h"
 #include "cli/command.h"
@@ -18,7 +19,9 @@ void add_trial_command(CLI::App& program) {
 
 void delegate_trial(int argc, char** argv) {
   if (argc < 3 || std::string_view(argv[1]) != "trial") return;
-  if (argc == 3 && (std::string_view(argv[2]) == "--help" || std::string_view(argv[2]) == "-h")) return;
+  const bool is_help =
+      argc == 3 && (std::string_view(argv[2]) == "--help" || std::string_view(argv[2]) == "-h");
+  if (is_help && !process_environment()("TACIT_PYTHON")) return;  // there may be no Python package
   // NOLINTNEXTLINE(concurrency-mt-unsafe): there is one thread
   setenv("TACIT_PROGRAM", std::filesystem::read_symlink("/proc/self/exe").c_str(), 1);
   std::string python = python_interpreter(), module = "-mtacit.torch._launch._trial";

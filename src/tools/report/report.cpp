@@ -10,6 +10,7 @@
 #include <numbers>
 #include <numeric>
 #include <set>
+#include <sstream>
 #include <string_view>
 
 #include "algorithms/topology/fixed.h"
@@ -317,6 +318,22 @@ std::string detail_row(std::string_view name, std::string_view value) {
   return fmt::format("<dt>{}</dt><dd>{}</dd>\n", escape_html(name), escape_html(value));
 }
 
+// Returns whether `tacit launch` or `tacit trial` has logged a script's run.
+bool is_script(const RunLog& run) {
+  return run.backend.starts_with("tacit ");
+}
+
+// A script has its own optimizer.
+std::string recipe_of(const RunLog& run) {
+  if (!is_script(run)) return run.recipe;
+  std::istringstream lines(run.recipe);
+  std::string recipe;
+  for (std::string line; std::getline(lines, line);) {
+    if (!line.starts_with("inner =")) recipe += line + '\n';
+  }
+  return recipe;
+}
+
 std::string details(const RunGroup& group) {
   const RunLog& run = group.first();
   std::vector<long> seeds;
@@ -326,10 +343,10 @@ std::string details(const RunGroup& group) {
     directories.push_back(item->directory.string());
   }
   std::string out = fmt::format("<details><summary>{}</summary>\n<dl>\n", escape_html(group.name));
-  out += detail_row("command", run.host_property("command"));
+  if (!is_script(run)) out += detail_row("command", run.host_property("command"));
   out += detail_row("task", run.task) + detail_row("backend", run.backend) +
          detail_row("nodes", std::to_string(run.nodes));
-  out += detail_row("steps", std::to_string(run.steps)) +
+  out += detail_row("steps", run.steps > 0 ? std::to_string(run.steps) : "") +
          detail_row(seeds.size() > 1 ? "seeds" : "seed", fmt::format("{}", fmt::join(seeds, ", ")));
   out +=
       detail_row("started", run.host_property("time")) + detail_row("version", run.host_property("version"));
@@ -338,7 +355,7 @@ std::string details(const RunGroup& group) {
                                            run.host_property("processor"), run.host_property("cores"),
                                            run.host_property("system")));
   out += detail_row("directory", fmt::format("{}", fmt::join(directories, ", ")));
-  return out + fmt::format("</dl>\n<pre>{}</pre></details>\n", escape_html(run.recipe));
+  return out + fmt::format("</dl>\n<pre>{}</pre></details>\n", escape_html(recipe_of(run)));
 }
 
 std::string reproduction_section(std::span<const RunGroup> groups) {

@@ -1,7 +1,6 @@
 """Emulates the machines of `tacit trial` on this one."""
 
 import contextlib
-import json
 import math
 import os
 import pathlib
@@ -22,6 +21,7 @@ from ._script import Script
 
 EXIT_S = 60  # for a script to exit after its end
 _SHOWN_LINES = 30
+_TORCHRUN_REPORT = re.compile(r"failed \(exitcode: -?\d+\) local_rank: \d+")  # its first line
 _STOP_S = 10  # for a launcher to stop its ranks
 _PORTS = range(20_000, 29_000)  # below the ephemeral ones, and the defaults of launchers
 _VISIBLE_DEVICES = {"cuda": "CUDA_VISIBLE_DEVICES", "xpu": "ZE_AFFINITY_MASK"}
@@ -35,7 +35,6 @@ class Job(NamedTuple):
     nproc_per_node: int
     threads: int  # of each rank
     tacit_flags: Mapping[str, object]  # empty for DDP
-    patterns: Mapping[str, str]  # of the metrics in the script's output
 
 
 class _Machine(NamedTuple):
@@ -57,11 +56,18 @@ class _Machine(NamedTuple):
     def output(self) -> str:
         return self.log.read_text(errors="replace")
 
+    def final_output(self) -> str:
+        """Return the script's last lines, without the long report that torchrun appends."""
+        output = self.output()
+        if report := _TORCHRUN_REPORT.search(output):
+            output = output[: report.end()]
+        return "\n".join(output.splitlines()[-_SHOWN_LINES:])
+
 
 def run_job(job: Job, directory: pathlib.Path, limit_s: float = math.inf) -> None:
     """Leave each machine's output in an empty directory, and each rank's files in its `ranks`."""
-    options = [f"--directory={directory}", f"--patterns={json.dumps(job.patterns)}"]
-    recorder = Script(f"{__package__}._record", True, [*options, *job.script.command()])
+    arguments = [f"--directory={directory}", *job.script.command()]
+    recorder = Script(f"{__package__}._record", True, arguments)
     launcher = _launcher(job)
     os.environ["TACIT_SECRET"] = secrets.token_hex(32)
     machines = []
@@ -133,8 +139,7 @@ def _wait(machines: list[_Machine], limit_s: float, checks_end: bool) -> None:
         failed = [machine for machine in machines if machine.process.poll()]
         for machine in failed:
             if not machine.has_finished or (checks_end and not machine.has_crashed):
-                lines = machine.output().splitlines()[-_SHOWN_LINES:]
-                raise Error("\n".join([f"the run has failed. {machine.log} ends with:", *lines]))
+                raise Error(f"the run has failed. From {machine.log}:\n{machine.final_output()}")
         is_late = time.monotonic() > deadline_s
         if all(machine.has_finished for machine in machines):
             deadline_s = min(deadline_s, time.monotonic() + EXIT_S)

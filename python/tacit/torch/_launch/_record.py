@@ -2,10 +2,8 @@
 
 import argparse
 import json
-import math
 import os
 import pathlib
-import re
 import site
 import sys
 
@@ -16,30 +14,22 @@ from ._torchrun import avoid_libuv
 
 
 class _Output:
-    """Finds metrics in the lines that the machine's ranks add to their common log file."""
+    """Follows the size of the log file to which the machine's ranks write their output.
 
-    def __init__(self, path: pathlib.Path, patterns: dict[str, str]) -> None:
-        self._file = path.open("rb")
-        self._patterns = patterns
-        self._partial_line = b""
-        self.latest: dict[str, float] = {}
+    Attributes:
+        ends: The size after each step that has changed it.
+    """
 
-    def read_metrics(self) -> dict[str, float]:
-        *lines, self._partial_line = re.split(rb"[\r\n]", self._partial_line + self._file.read())
-        metrics = {}
-        for line in lines:
-            for name, pattern in self._patterns.items():
-                if match := re.search(pattern, line.decode(errors="replace")):
-                    metrics[name] = _parse_number(match[1] or "")
-        self.latest |= metrics
-        return metrics
+    def __init__(self, path: pathlib.Path) -> None:
+        self.ends: list[tuple[int, int]] = []
+        self._path = path
 
-
-def _parse_number(text: str) -> float:
-    try:
-        return float(text.rstrip("."))
-    except ValueError:
-        return math.nan
+    def has_grown(self, step: int) -> bool:
+        size = self._path.stat().st_size
+        if self.ends and size == self.ends[-1][1]:
+            return False
+        self.ends.append((step, size))
+        return True
 
 
 def _own_modules() -> list[str]:
@@ -55,24 +45,23 @@ def main() -> None:
     avoid_libuv()
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--directory", type=pathlib.Path)
-    parser.add_argument("--patterns", type=json.loads)
     Script.add_arguments(parser)
     arguments = parser.parse_args()
     pause_at_exit()
     script = Script.parse(arguments)
     rank = int(os.environ["RANK"])
-    output = _Output(arguments.directory / "machine0.log", arguments.patterns)
+    output = _Output(arguments.directory / "machine0.log")
     recorder = Recorder(
         arguments.directory / f"ranks/{rank}",
         describe_run("parallel", script, 1),
-        output.read_metrics if rank == 0 else dict,
+        output.has_grown if rank == 0 else lambda step: False,
     )
     with recorder:
         script.run()
     summary = {
         "gradient_bytes": sum(recorder.gradient_bytes.values()),
         "modules": _own_modules(),
-        "diverged_metrics": [name for name, one in output.latest.items() if not math.isfinite(one)],
+        "output_ends": output.ends,
     }
     partial = arguments.directory / f"ranks/{rank}.partial"
     partial.write_text(json.dumps(summary))

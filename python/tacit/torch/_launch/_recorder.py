@@ -35,8 +35,8 @@ class Recorder:
     Args:
         directory: That of the log.
         run: The log's description.
-        read_metrics: Returns any that the script has reported since the last call. They belong to
-            the latest step, so a step's record is written only after the next one.
+        needs_record: Returns whether a step must have a record, as after the script has printed
+            its metrics. It is asked only when the next step has ended.
 
     Attributes:
         gradient_bytes: The size of the gradients, by the identity of each optimizer's first
@@ -47,11 +47,11 @@ class Recorder:
         self,
         directory: pathlib.Path,
         run: Mapping[str, object],
-        read_metrics: Callable[[], dict[str, float]] = dict,
+        needs_record: Callable[[int], bool] = lambda step: False,
     ) -> None:
         self.gradient_bytes: dict[int, int] = {}
         self._log = RunLog(directory, run)
-        self._read_metrics = read_metrics
+        self._needs_record = needs_record
         self._pid = os.getpid()
         self._pending: list[torch.Tensor] = []  # the losses of this step's passes
         self._losses: list[torch.Tensor] = []  # of the steps since the last record that has one
@@ -109,9 +109,9 @@ class Recorder:
 
     def _write(self, is_last: bool) -> None:
         """Write the latest step's record if it is due, or if it has news."""
-        metrics = self._read_metrics()
         if not self._latest:
             return
+        metrics = {}
         step = int(self._latest["step"])
         interval = 1 << max(0, (step // _RECORDS_PER_DOUBLING).bit_length() - 1)
         if is_last or step % min(interval, _MAX_INTERVAL) == 0:
@@ -119,7 +119,7 @@ class Recorder:
             metrics["train/loss"] = sum(losses) / len(losses) if losses else math.nan
             self._losses = []
         period = self._latest.get("comm/period", 0)
-        if metrics or period != self._period:
+        if self._needs_record(step) or metrics or period != self._period:
             self._period = period
             self._attempt(lambda: self._log.write(self._latest | metrics))
 

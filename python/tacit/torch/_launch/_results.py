@@ -1,6 +1,7 @@
 """The results of the runs of `tacit trial`."""
 
 import contextlib
+import itertools
 import json
 import math
 import modulefinder
@@ -29,6 +30,7 @@ class Result(NamedTuple):
     records: list[dict[str, float]]  # of the run log; the training loss is the mean over the ranks
     gradient_bytes: int
     elapsed_s: float  # including the start of the processes
+    output_ends: list[list[int]]  # steps, and the size of the first machine's output after each
 
     @property
     def steps(self) -> int:
@@ -37,15 +39,29 @@ class Result(NamedTuple):
     def last(self, metric: str) -> float:
         return next((one[metric] for one in reversed(self.records) if metric in one), math.nan)
 
-    def final_training_loss(self) -> float:
-        records = [one for one in self.records if "train/loss" in one]
+    def with_metrics(self, output: bytes, patterns: Mapping[str, str]) -> "Result":
+        """Add the numbers that the patterns find in each step's lines of the output."""
+        records = {int(one["step"]): dict(one) for one in self.records}
+        begin = 0
+        for step, end in self.output_ends:
+            *lines, partial_line = re.split(rb"[\r\n]", output[begin:end])
+            begin = end - len(partial_line)
+            for line, (name, pattern) in itertools.product(lines, patterns.items()):
+                if match := re.search(pattern, line.decode(errors="replace")):
+                    records[step][name] = _parse_number(match[1] or "")
+        return self._replace(records=list(records.values()))
+
+    def with_final_loss(self) -> "Result":
+        """Replace the training losses of the last tenth of the steps with their mean."""
+        records = [dict(one) for one in self.records]
+        with_loss = [one for one in records if "train/loss" in one]
         total = 0.0
-        end = self.steps
-        for record, start in zip(records[::-1], [*(one["step"] for one in records[-2::-1]), 0]):
-            total += (record["step"] - start) * record["train/loss"]
-            if start <= (1 - _FINAL_FRACTION) * end:
-                return total / (end - start)
-        return math.nan
+        for record, start in zip(with_loss[::-1], [*(one["step"] for one in with_loss[-2::-1]), 0]):
+            total += (record["step"] - start) * record.pop("train/loss")
+            if start <= (1 - _FINAL_FRACTION) * self.steps:
+                records[-1]["train/loss"] = total / (self.steps - start)
+                break
+        return self._replace(records=records)
 
     def on_link(self, nodes: int, mbit: float) -> "Result":
         """Add a ring all-reduce to each step, except for what the backward pass could hide."""
@@ -90,8 +106,7 @@ def collect(job: Job, directory: pathlib.Path, elapsed_s: float, arguments: list
     # A log omits values that are not finite, and earlier ones must not stand in for the last.
     if any("train/loss" not in log[max(log)] for log in logs if log):
         records[-1]["train/loss"] = math.nan
-    records[-1] |= dict.fromkeys(summary["diverged_metrics"], math.nan)
-    result = Result(records, summary["gradient_bytes"], elapsed_s)
+    result = Result(records, summary["gradient_bytes"], elapsed_s, summary["output_ends"])
     method_files = _method_files(str(job.tacit_flags.get("method")))
     words = [word for one in arguments for word in (one, one.partition("=")[2], *_words(one))]
     inputs = _stamps([*summary["modules"], job.script.name, *method_files, *words])
@@ -116,6 +131,13 @@ def find(job: Job, directory: pathlib.Path) -> Result | None:
 
 def forget(directory: pathlib.Path) -> None:
     (directory / _FILE).unlink(missing_ok=True)
+
+
+def _parse_number(text: str) -> float:
+    try:
+        return float(text.rstrip("."))
+    except ValueError:
+        return math.nan
 
 
 def _key_of(job: Job) -> str:

@@ -26,6 +26,11 @@ from ._script import Script
 _DDP = "ddp"
 _ONE_MACHINE = "one-worker"  # as in `tacit compare`
 _ESTIMATE = "ddp-estimate"
+_NOTE = (
+    "The training loss is the mean over the ranks and the last tenth of the steps. Times are "
+    "measured without latency and from the end of the first step, so without any copy of the "
+    "initial weights."
+)
 
 
 class _Trial:
@@ -96,13 +101,15 @@ class _Trial:
             words = zip(job.script.arguments, self._script.arguments)
             inputs = [word for word, template in words if "{run}" not in template]
             result = _results.collect(job, directory, elapsed_s, inputs)
-        self.results.setdefault(name, {})[seed] = result
-        if math.isnan(result.final_training_loss()):
+        log = directory / "machine0.log"
+        result = result.with_metrics(log.read_bytes(), self._patterns).with_final_loss()
+        if math.isnan(result.last("train/loss")):
             warn(f"the run {subject} has diverged: its last training loss is not finite")
-            return result
-        for metric, pattern in self._patterns.items():
-            if all(math.isnan(record.get(metric, math.nan)) for record in result.records):
-                raise ConfigError(f"'{pattern}' finds no number in {directory / 'machine0.log'}")
+        else:
+            for metric, pattern in self._patterns.items():
+                if all(math.isnan(record.get(metric, math.nan)) for record in result.records):
+                    raise ConfigError(f"'{pattern}' finds no number in {log}")
+        self.results.setdefault(name, {})[seed] = result
         return result
 
     def _job(self, name: str, seed: int) -> Job:
@@ -123,7 +130,6 @@ class _Trial:
             arguments.nproc_per_node,
             max(1, len(os.sched_getaffinity(0)) // ranks),
             flags,
-            self._patterns,
         )
 
     def _directory(self, name: str, seed: int) -> pathlib.Path:
@@ -138,8 +144,10 @@ class _Trial:
         nodes = 1 if name == _ONE_MACHINE else self._arguments.nnodes
         own = {
             "name": self._label(name),
-            "backend": f"{self._arguments.mbit:g} Mbit/s",
+            "backend": f"tacit trial --mbit {self._arguments.mbit:g}",
+            "steps": self.results[name][seed].steps,
             "seed": seed,
+            "warnings": self._caveats(name),
         }
         return describe_run(method, self._script, nodes) | own
 
@@ -161,7 +169,7 @@ class _Trial:
     def _print_table(self, names: list[str]) -> None:
         columns: dict[str, Callable[[Result], float]] = {
             "steps": lambda result: result.steps,
-            "training loss": Result.final_training_loss,
+            "training loss": lambda result: result.last("train/loss"),
             "val/loss": lambda result: result.last("val/loss"),
             "val/accuracy": lambda result: result.last("val/accuracy"),
             "seconds": lambda result: result.last("time_s"),
@@ -177,24 +185,24 @@ class _Trial:
         print()
         for label, *values in rows:
             print(label.ljust(first), *map(str.rjust, values, widths), sep="   ")
-        print(f"\n{textwrap.fill(self._notes(), 90)}", flush=True)
+        caveats = (f"{self._label(name)} {one}" for name in names for one in self._caveats(name))
+        print("", *(textwrap.fill(one, 90) for one in (_NOTE, *caveats)), sep="\n", flush=True)
 
-    def _notes(self) -> str:
-        notes = (
-            "The training loss is the mean over the ranks and the last tenth of the steps. Times "
-            "are measured without latency and from the end of the first step, so without any copy "
-            "of the initial weights."
-        )
-        if _ONE_MACHINE in self.results:
-            notes += (
-                f" {_ONE_MACHINE} is one machine with the same arguments, so its global batch may "
-                "be smaller, and its epochs may have more steps."
-            )
-        if _DDP in self.results:
-            notes += " The estimate adds those transfers that DDP's backward pass could not hide."
+    def _caveats(self, name: str) -> list[str]:
+        """Return sentences that each continue the label of a run."""
+        if name == _ONE_MACHINE:
+            return [
+                "is one machine with the same arguments, so its global batch may be smaller, and "
+                "its epochs may have more steps."
+            ]
+        if name == _ESTIMATE:
+            text = "adds those transfers that DDP's backward pass could not hide."
             if self.results[_ESTIMATE][0].last("time_s") == self.results[_DDP][0].last("time_s"):
-                notes += " It hides all of them, so this link is fast enough for DDP."
-        return notes
+                text += " It hides all of them, so this link is fast enough for DDP."
+            return [text]
+        if name == _DDP and (shortage := _describe_shortage(self._arguments)):
+            return [f"has inflated times, like the methods: {shortage}."]
+        return []
 
 
 def main() -> None:
@@ -203,7 +211,6 @@ def main() -> None:
     try:
         _check(arguments)
         trial = _Trial(arguments)
-        (arguments.output / "report.html").unlink(missing_ok=True)  # of an earlier trial
         try:
             for seed in range(arguments.seeds):
                 trial.run(seed)
@@ -268,9 +275,16 @@ def _check(arguments: argparse.Namespace) -> None:
     ranks = arguments.nnodes * arguments.nproc_per_node
     if 0 < count_gpus() < ranks:
         raise ConfigError(f"DDP needs a GPU for each of the {ranks} ranks")
+    if shortage := _describe_shortage(arguments):
+        warn(shortage)
+
+
+def _describe_shortage(arguments: argparse.Namespace) -> str:
+    ranks = arguments.nnodes * arguments.nproc_per_node
     cores = len(os.sched_getaffinity(0))
-    if cores < ranks:
-        warn(f"{ranks} ranks share {cores} cores, so slow steps will hide the cost of the link")
+    if ranks <= cores:
+        return ""
+    return f"{ranks} ranks share {cores} cores, so slow steps hide the cost of the link"
 
 
 def _file_name(method: str) -> str:

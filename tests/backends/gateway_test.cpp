@@ -122,6 +122,20 @@ TEST(Gateway, ChannelsBetweenTwoSitesShareTheRateLimit) {
   EXPECT_GT(monotonic_seconds() - begin_s, 0.39);
 }
 
+// Rank 1 dials one peer, and is dialed by the other.
+TEST(Gateway, ChannelsFromOneSiteToSeveralShareTheRateLimit) {
+  const Machines machines({open_port, open_port, open_port}, /*mbit=*/0.8);
+  const double begin_s = monotonic_seconds();
+  const auto errors = machines.run([](Job& job, int rank) {
+    std::jthread other([&] { transfer(job, rank, 1, 0, 40'000); });
+    transfer(job, rank, 1, 2, 40'000);
+    other.join();
+    job.end();
+  });
+  EXPECT_THAT(errors, Each(""));
+  EXPECT_GT(monotonic_seconds() - begin_s, 0.79);
+}
+
 TEST(Gateway, ReportsOneRanksFailureToAll) {
   const auto errors = Machines({open_port, closed_port, closed_port}).run([](Job& job, int rank) {
     if (rank == 2) job.abort("the disk is full");

@@ -4,10 +4,11 @@
 
 namespace tacit::tcp {
 
-void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, RateLimit limit) {
+void Forwarder::splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, RateLimit from_one,
+                       RateLimit from_other) {
   Link& link = links_.emplace_back();
-  link.client = {std::move(one), &link.server, limit.bytes_per_s, &due_s_[{limit.one, limit.other}]};
-  link.server = {std::move(other), &link.client, limit.bytes_per_s, &due_s_[{limit.other, limit.one}]};
+  link.client = {std::move(one), &link.server, from_one.bytes_per_s, &due_s_[from_one.site]};
+  link.server = {std::move(other), &link.client, from_other.bytes_per_s, &due_s_[from_other.site]};
   open_ = links_.size();
   read(link.server);
   read(link.client);

@@ -11,10 +11,10 @@
 
 namespace tacit::tcp {
 
-// Emulates a slow link between two sites. All connections between them share it.
+// Emulates a site's slow uplink. All streams that are read for the site share it.
 struct RateLimit {
-  double bytes_per_s = 0;  // in each direction; 0 means no limit
-  int one = 0, other = 0;  // the sites of the two streams
+  double bytes_per_s = 0;  // 0 means no limit
+  int site = 0;
 };
 
 // Use only on the event loop thread unless noted otherwise. Must outlive the loop's pending handlers.
@@ -22,8 +22,9 @@ class Forwarder {
  public:
   explicit Forwarder(Scheduler& loop) : loop_(loop) {}
 
-  // Copies in both directions until either end closes.
-  void splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, RateLimit limit = {});
+  // Copies in both directions until either end closes. Each limit applies to the bytes from one stream.
+  void splice(std::unique_ptr<Stream> one, std::unique_ptr<Stream> other, RateLimit from_one = {},
+              RateLimit from_other = {});
   // Closes all connections.
   void close();
   // Thread-safe.
@@ -50,7 +51,7 @@ class Forwarder {
 
   Scheduler& loop_;
   std::list<Link> links_;
-  std::map<std::pair<int, int>, double> due_s_;  // of the latest bytes from one site to another
+  std::map<int, double> due_s_;  // of the latest bytes from each site
   std::atomic<std::size_t> open_ = 0;
 };
 

@@ -24,9 +24,12 @@ void Router::serve_rank(std::unique_ptr<Stream> stream) {
     if (!roster_ || request.machine >= std::ssize(roster_->machines)) return;
     if (request.machine == LocalRequest::has_joined) return network_.on_joined();
     if (request.machine < 0) return send(std::move(client), pack(*roster_), [](auto) {});
-    const Route route{
-        .origin = own_id(), .target = roster_->machine(request.machine).id, .port = request.port};
-    forward(std::move(client), route, limit_between(request.source_rank, request.target_rank));
+    const Route route{.origin = own_id(),
+                      .target = roster_->machine(request.machine).id,
+                      .port = request.port,
+                      .source_rank = request.source_rank,
+                      .target_rank = request.target_rank};
+    forward(std::move(client), route, limit_from(route.source_rank, route.target_rank));
   });
 }
 
@@ -84,17 +87,19 @@ void Router::send_route(std::unique_ptr<Stream> stream, const Route& route, Cont
 }
 
 // Takes a connection one hop closer to its target, or closes it.
-void Router::forward(std::unique_ptr<Stream> client, const Route& route, RateLimit limit) {
+void Router::forward(std::unique_ptr<Stream> client, const Route& route, RateLimit from_client) {
   if (!roster_) return;
   if (route.target == own_id()) {
     const int socket = connect_locally(socket_name(*roster_, static_cast<int>(route.port)));
-    if (socket >= 0) forwarder_.splice(std::move(client), adopt_socket(loop_, socket), limit);
+    if (socket < 0) return;
+    forwarder_.splice(std::move(client), adopt_socket(loop_, socket), from_client,
+                      limit_from(route.target_rank, route.source_rank));
     return;
   }
   const auto waiting = std::make_shared<std::unique_ptr<Stream>>(std::move(client));
-  reach(route.target, [this, waiting, route, limit](std::unique_ptr<Stream> next) {
-    send_route(std::move(next), route, [this, waiting, limit](std::unique_ptr<Stream> server) {
-      if (server) forwarder_.splice(std::move(*waiting), std::move(server), limit);
+  reach(route.target, [this, waiting, route, from_client](std::unique_ptr<Stream> next) {
+    send_route(std::move(next), route, [this, waiting, from_client](std::unique_ptr<Stream> server) {
+      if (server) forwarder_.splice(std::move(*waiting), std::move(server), from_client);
     });
   });
 }
@@ -132,11 +137,10 @@ const Machine* Router::find(std::uint64_t id) const {
   return found == roster_->machines.end() ? nullptr : &*found;
 }
 
-// A site's bandwidth is divided equally among its links to the others.
-RateLimit Router::limit_between(int source_rank, int target_rank) const {
-  const int one = roster_->site_of(source_rank), other = roster_->site_of(target_rank);
-  if (one == other) return {};
-  return {roster_->options.mbit * 1e6 / 8 / (roster_->sites() - 1), one, other};
+RateLimit Router::limit_from(int sender, int receiver) const {
+  const int site = roster_->site_of(sender);
+  if (site == roster_->site_of(receiver)) return {};
+  return {roster_->options.mbit * 1e6 / 8, site};
 }
 
 }  // namespace tacit::tcp

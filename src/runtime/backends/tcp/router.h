@@ -49,9 +49,10 @@ class Router {
  private:
   // The first bytes of a connection between two routers. Its memory layout is the wire format.
   struct Route {
-    std::uint64_t origin = 0, target = 0;  // the ids of two machines
-    std::uint64_t ticket = 0;              // of a call that this connection answers, or 0
-    std::int64_t port = 0;                 // of a rank otherwise
+    std::uint64_t origin = 0, target = 0;           // the ids of two machines
+    std::uint64_t ticket = 0;                       // of a call that this connection answers, or 0
+    std::int64_t port = 0;                          // of a rank otherwise
+    std::int32_t source_rank = 0, target_rank = 0;  // select the rate limit
   };
   struct Call {
     Continuation done;
@@ -62,13 +63,13 @@ class Router {
   void read_header(std::unique_ptr<Stream> stream, std::function<void(std::unique_ptr<Stream>, Header)> then);
   void send(std::unique_ptr<Stream> stream, std::string bytes, Continuation then);
   void send_route(std::unique_ptr<Stream> stream, const Route& route, Continuation then);
-  void forward(std::unique_ptr<Stream> client, const Route& route, RateLimit limit);
+  void forward(std::unique_ptr<Stream> client, const Route& route, RateLimit from_client);
   void reach(std::uint64_t machine, Continuation done);
   void try_to_dial(std::uint64_t machine, Continuation done);
   void answer(std::uint64_t ticket, std::unique_ptr<Stream> stream);
   [[nodiscard]] const Machine* find(std::uint64_t id) const;
   [[nodiscard]] std::uint64_t own_id() const { return roster_ ? roster_->machine(roster_->own).id : 0; }
-  [[nodiscard]] RateLimit limit_between(int source_rank, int target_rank) const;
+  [[nodiscard]] RateLimit limit_from(int sender, int receiver) const;
 
   EventLoop& loop_;
   Network& network_;

@@ -48,7 +48,7 @@ def cached(cache, name, measure, **config):
     key = f"{name} {json.dumps(config)}"
     cache.measure(key, lambda: measure(**config))
     source = cache.source_of(key)
-    runs = [run for run in cache.history if (run.command, run.source) == (key, source)]
+    runs = [run for run in cache.history if (run.command, run.revision) == (key, source)]
     return [run.result for run in runs], source
 
 

@@ -29,11 +29,6 @@ class Run(NamedTuple):
     date: str
     result: dict
 
-    @property
-    def source(self):
-        """The commit, with the footnote that docs/results/benchmarks.md explains."""
-        return self.revision + "†" * self.result.get("without_launcher", False)
-
 
 class Cache:
     """Every run of a benchmark, in a JSON Lines file that only grows.
@@ -85,8 +80,8 @@ class Cache:
         return [run.result for run in self.history if run.command == command]
 
     def source_of(self, command):
-        """Returns the `source` of a command's latest run."""
-        return next(run.source for run in reversed(self.history) if run.command == command)
+        """Returns the commit of a command's latest run."""
+        return next(run.revision for run in reversed(self.history) if run.command == command)
 
     def _append(self, entry):
         with self.file.open("a") as file:

@@ -26,7 +26,6 @@ FULL_LENGTH_LRS = (0.00035, 0.0005, 0.0007)  # of the synchronous run
 DILOCO = {"period": 80, "fragments": 4, "delay": 19}
 MOMENTA = (0.3, 0.6, 0.8, 0.9)
 OUTER_LRS = (1.0, 1.4)  # besides the default of 0.7
-REPORTED_RUNS = 3
 
 
 def key_of(method, **setting):
@@ -57,15 +56,16 @@ class Study:
         self.measure(setting)
 
     def last_runs(self, setting):
-        """Returns pairs of a run and one machine's latest step time, which determined its link."""
+        """Returns the latest commit's runs, each with the step time that determined its link."""
         self.measure(setting)
+        revision = self.cache.source_of(key_of(**setting))
         pairs, step_s = [], None
         for run in self.cache.history:
             if run.command == key_of(**self.one_machine):
                 step_s = step_time(run.result)
-            if run.command == key_of(**setting):
-                pairs.append((run.result | {"source": run.source}, step_s))
-        return pairs[-REPORTED_RUNS:]
+            if (run.command, run.revision) == (key_of(**setting), revision):
+                pairs.append((run.result | {"source": revision}, step_s))
+        return pairs
 
     def synchronous(self, steps):
         """Returns the best run in which one machine takes the steps of two on a fast link."""

@@ -45,12 +45,13 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Running a DDP script: guides/ddp.md
+      - Runs that last for days: guides/long-runs.md
       - Checking your GPUs: guides/gpus.md
       - Choosing a method: guides/choosing-a-method.md
       - Comparing methods: guides/experiments.md
       - Adding a method: guides/extensions.md
       - Launching on a cluster: guides/multi-node.md
-      - Checkpoints and fault tolerance: guides/fault-tolerance.md
+      - Fault tolerance of native programs: guides/fault-tolerance.md
       - C++, C and NumPy: guides/c-api.md
       - Troubleshooting: guides/troubleshooting.md
   - Concepts:
@@ -58,6 +59,7 @@ nav:
       - The auto method: concepts/update-rule.md
       - Architecture: concepts/architecture.md
       - Membership: concepts/membership.md
+      - Mirrors: concepts/mirrors.md
   - Results:
       - Benchmarks: results/benchmarks.md
       - Paper reproductions: results/papers.md

@@ -2,8 +2,9 @@
  * tacit's PyTorch front end does. A program with one session needs none of this.
  *
  * The ranks exchange heartbeats, so that all learn of a failure. Their connections pass through the machines'
- * gateways; see docs/concepts/membership.md. All functions but tacit_job_close are thread-safe. A negative
- * result is a tacit_status.
+ * gateways; see docs/concepts/membership.md. Only one thread may call tacit_set_job, tacit_job_copy,
+ * tacit_job_end and tacit_job_close; the other functions are thread-safe. A negative result is a
+ * tacit_status.
  */
 #ifndef TACIT_JOB_H
 #define TACIT_JOB_H
@@ -32,19 +33,19 @@ typedef struct tacit_weights {
   /* Copy a piece to or from host memory, which need not be aligned. */
   int (*read)(void* user, size_t piece, void* to);
   int (*write)(void* user, size_t piece, const void* from);
-  /* Receives the bytes that this rank has transferred and will have transferred, which are 0 while it
-   * compares the checksums. It is called after each transfer, and about every 0.1 s during a wait. */
-  int (*poll)(void* user, size_t done, size_t total);
+  /* Is called after each transfer, and about every 0.1 s during a wait. */
+  int (*poll)(void* user);
 } tacit_weights;
 
 /* Waits until all ranks have joined, and stores the job in `*job`, or null on failure. Under `tacit launch`,
  * the first machine's flags apply. Under torchrun, `options` takes their place: null, or a JSON object with
- * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share" and "mbit". Collective. */
+ * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share", "min_nodes", "heartbeat_timeout"
+ * and "mbit". Collective. */
 int tacit_job_open(const char* options, tacit_job** job);
 
 /* Returns a JSON object that is valid until tacit_job_close. It has this process's "rank", a list of all
  * "ranks" with their "machine", "host" and "site", the number of "restarts", and the options "method",
- * "steps", "steps_per_epoch" and "share". */
+ * "steps", "steps_per_epoch", "share" and "min_nodes". */
 const char* tacit_job_describe(const tacit_job* job);
 
 /* Returns a new stream socket, which the caller owns, to a rank that makes the same call. It does not wait
@@ -61,13 +62,52 @@ int tacit_job_store(tacit_job* job, int* server_socket);
 int tacit_set_job(tacit_session* session, tacit_job* job, const int* ranks, size_t count);
 
 /* Copies the weights of the first of `count` ranks to the others, which include this one and all make the
- * same call. Sends only the pieces whose checksums differ, and returns 1 if there are any, or else 0. */
+ * same call. Sends only the pieces whose checksums differ, with a progress bar on stderr, and returns 1 if
+ * there are any, or else 0. */
 int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_weights* weights);
 
-/* Returns TACIT_ERROR_PEER_LOST as soon as any rank has failed, or TACIT_OK after `timeout_s`. */
+/* Stores a JSON object about this machine in `*json`, which is valid until this thread's next call:
+ *
+ *   "sent_bytes"    to the other machines, including all headers
+ *   "is_starting"   whether the files of "share" have yet to arrive, and the "error" if they cannot
+ *   "checkpoint"    the time of the latest one in this machine's mirror, if any
+ *   "is_sending"    whether another machine is downloading a checkpoint from this one
+ *   "must_restart"  whether the caller should abort the job now, so that lost machines can be replaced
+ *
+ * About once per second, in an optimizer's step, the first rank of a machine passes a `summary` of its
+ * training. That shows that it is not saving, and the launcher prints the last one if the rank dies. An empty
+ * summary withdraws it. Other calls pass null. */
+int tacit_job_status(tacit_job* job, const char* summary, const char** json);
+
+/* Returns TACIT_ERROR_PEER_LOST as soon as the job has failed or dropped this rank, or else the number of the
+ * latest generation after `timeout_s`. */
 int tacit_job_check(tacit_job* job, double timeout_s);
 
-/* Fails the job on all ranks, unless it has failed already, and waits briefly until they know. */
+/* With "min_nodes", a job continues without lost machines, in a new generation. Its sessions and copies adapt
+ * by themselves. The caller's own operations must use the following four functions, so that all survivors
+ * complete one, or all repeat it. */
+
+/* Returns a JSON object with the latest "generation", its "ranks" and the "reason" for it. It is valid until
+ * this thread's next call. */
+const char* tacit_job_members(const tacit_job* job);
+
+/* Announces that this rank holds the result of an operation. No other one may have its name meanwhile. */
+int tacit_job_vote(tacit_job* job, int generation, const char* operation, size_t voters);
+
+typedef enum tacit_outcome {
+  TACIT_PENDING = 0,
+  TACIT_COMMITTED = 1, /* all voters have voted */
+  TACIT_ABORTED = 2    /* a later generation has begun first */
+} tacit_outcome;
+
+/* Waits for at most `timeout_s`, and returns an operation's tacit_outcome. It returns a commit only once. */
+int tacit_job_outcome(tacit_job* job, int generation, const char* operation, double timeout_s);
+
+/* Reports a peer that this rank cannot reach. A later generation follows, unless the job fails. */
+int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason);
+
+/* Fails the job on all ranks, unless it has failed already or continues without this machine, and waits
+ * briefly until they know. */
 int tacit_job_abort(tacit_job* job, const char* reason);
 
 /* Waits until all ranks have finished. A rank that exits afterwards has not failed. Collective. */

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 17
+#define TACIT_ABI 18
 
 typedef struct tacit_session tacit_session;
 
@@ -247,6 +247,10 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint);
 /* Replaces the measured duration of the following steps, for a caller that times them on its device or
  * evaluates between them. Optional. Returns a tacit_status. */
 int tacit_set_step_time(tacit_session* session, double seconds);
+
+/* Leaves a fraction of this rank's link to other traffic, until the next call. `auto` then plans smaller
+ * rounds on all ranks, for the sum of their fractions. Optional. Returns a tacit_status. */
+int tacit_reserve_link(tacit_session* session, double fraction);
 
 /* Replaces timeout_s for the following rounds, until the membership changes. Optional. Returns a
  * tacit_status. */

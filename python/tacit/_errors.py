@@ -1,5 +1,6 @@
 """Exceptions and log messages."""
 
+import contextlib
 import logging
 import sys
 
@@ -34,6 +35,17 @@ def warn(message: str) -> None:
     _logger.warning("tacit: %s", message)
 
 
+def display(message: str) -> None:
+    """Write a line to stderr above any tqdm bars, whichever handlers the script has configured."""
+    if not _logger.isEnabledFor(logging.INFO):
+        return
+    with contextlib.suppress(OSError, ValueError):  # the script may have closed it
+        if tqdm := getattr(sys.modules.get("tqdm"), "tqdm", None):
+            tqdm.write(f"tacit: {message}\n", sys.stderr, end="")
+        else:
+            sys.stderr.write(f"tacit: {message}\n")
+
+
 def inform(message: str) -> None:
     """Log a routine event.
 
@@ -41,5 +53,5 @@ def inform(message: str) -> None:
     """
     if _logger.hasHandlers():
         _logger.info("tacit: %s", message)
-    elif _logger.isEnabledFor(logging.INFO):
-        sys.stderr.write(f"tacit: {message}\n")
+    else:
+        display(message)

@@ -1,5 +1,6 @@
 file(GLOB sources CONFIGURE_DEPENDS
-  base/*.cpp kernels/*.cpp algorithms/*/*.cpp backends/*.cpp backends/tcp/*.cpp method/*.cpp session/*.cpp)
+  base/*.cpp kernels/*.cpp algorithms/*/*.cpp backends/*.cpp backends/tcp/*.cpp backends/tcp/share/*.cpp
+  method/*.cpp session/*.cpp)
 list(FILTER sources EXCLUDE REGEX "/no_mpi.cpp$")
 add_library(tacit_runtime STATIC ${sources})
 configure_tacit_target(tacit_runtime)

@@ -1,6 +1,7 @@
 // Fuzzes the control messages between ranks and between launchers. The first byte selects the message type.
 #include "backends/tcp/messages.h"
 #include "backends/tcp/roster.h"
+#include "backends/tcp/share/transfer.h"
 #include "fuzz.h"
 
 namespace tacit::tcp {
@@ -38,6 +39,9 @@ void read(char kind, std::string_view text) {
     case 't': return compare(read_as<std::vector<RankInfo>>(text));
     case 'l': return void(read_as<LauncherMessage>(text));
     case 'r': return void(read_as<Roster>(text));
+    case 'v': return void(read_as<Vote>(text));
+    case 'q': return void(read_as<ShareRequest>(text));
+    case 'o': return validate(read_as<Offer>(text).files, {"/shared"});
     case 'j': return void(Invitation::parse(std::string(text)));
     default: return read_header(text);
   }

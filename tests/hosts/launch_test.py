@@ -7,8 +7,9 @@ import shutil
 import signal
 import unittest
 
-import cluster
 import firewalls
+
+import cluster
 
 POINTS = pathlib.Path(cluster.GOLDEN_NODE).with_name("points")
 

@@ -114,6 +114,25 @@ TEST(Auto, SendsAtMostHalfABitPerStep) {
   }
 }
 
+TEST(Auto, LeavesAReservedShareOfTheLinkWhileItIsNeeded) {
+  const LinkStats link{.elements = 1e8, .s_per_byte = 8e-8, .step_s = 0.3, .overlaps = true};
+  const auto schedule = schedules().make("auto");
+  const auto state = schedule->start({.nodes = 2});
+  state->on_probe(link);
+  const auto utilization_after_a_round = [&](double reserved) {
+    const double bytes = state->message_plan().bits / 8 * link.elements;
+    AverageStats stats{0, 0, 0, 0};
+    stats.times = {bytes,   bytes * link.s_per_byte, bytes * link.s_per_byte, link.step_s, 1e-3, true, 0,
+                   reserved};
+    state->on_average(stats);
+    const double period_s = static_cast<double>(state->period()) * link.step_s;
+    return state->message_plan().bits / 8 * link.elements * link.s_per_byte / period_s;
+  };
+  EXPECT_NEAR(utilization_after_a_round(0), 0.8, 0.05);
+  EXPECT_NEAR(utilization_after_a_round(0.5), 0.4, 0.025);
+  EXPECT_NEAR(utilization_after_a_round(0), 0.8, 0.05);
+}
+
 TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
   const auto plan_for = [](double overhead_s) {
     const LinkStats link{.elements = 1e6, .s_per_byte = 2e-6, .step_s = 0.1, .overlaps = true};

@@ -18,7 +18,7 @@ import devices
 import job
 import launch
 from tacit.torch._intercept._training import Training
-from tacit.torch._job._channel import Channel, wait
+from tacit.torch._job._channel import Channel, wait_for_bytes
 
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
 SHAPES = [(), (1,), (7,), (3, 5), (2, 1, 4), (300_000,)]
@@ -303,6 +303,6 @@ def test_garbage_only_closes_a_channel(header_size, payload_size, data):
         other.close()
         channel = Channel(one)
         while not channel.is_closed:
-            wait([channel])
+            wait_for_bytes([channel])
             if channel.has_message:
                 assert isinstance(channel.take()[0], list)

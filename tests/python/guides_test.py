@@ -21,7 +21,7 @@ SUBSTITUTIONS = {
     r"\bcuda\b": "cpu",
     r"(--nproc.per.node) 8(?! --ranks-per-site)": r"\1 1",
     r"(--nproc.per.node) [48]\b": r"\1 2",
-    r"--nnodes 4\b": "--nnodes 2",
+    r"--nnodes [34]\b": "--nnodes 2",
     r"\b10\.0\.0\.1\b": "127.0.0.1",
     r"plain_ddp\.py$": r"\g<0> --samples 640",
     r"\b124e6\b": "1e4",
@@ -41,7 +41,7 @@ def read_blocks(*names):
     return blocks
 
 
-UNTESTED = read_blocks("ddp.md", "gpus.md", "experiments.md", "extensions.md")
+UNTESTED = read_blocks("ddp.md", "long-runs.md", "gpus.md", "experiments.md", "extensions.md")
 # tests/hosts/docs_test.py and scripts/check-install cover the other blocks of these two.
 BLOCKS = UNTESTED | read_blocks("multi-node.md", "c-api.md")
 
@@ -163,7 +163,7 @@ def test_the_first_machine_selects_the_method(first, other, tmp_path):
     with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
         shell(other.replace("SECRET@HOST:PORT", machine.invitation()))
         output = machine.finish()
-    assert "15 steps" in output and "The last plan" not in output  # only `auto` has one
+    assert "15 steps" in output and "bits per parameter" not in output  # only `auto` sends those
 
 
 @runs(command="--log-dir logs", code="averaged_model()")

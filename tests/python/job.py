@@ -36,8 +36,11 @@ def run(function, ranks=2, flags=(), **arguments):
     return run_launchers([flags], ranks, call_and_wait, name=name_of(function), arguments=arguments)
 
 
-def run_launchers(command_lines, ranks, function, **arguments):
-    """Run `tacit launch` with each command line. Its ranks call a function instead of a script."""
+def run_launchers(command_lines, ranks, function, lost_machines=(), **arguments):
+    """Run `tacit launch` with each command line. Its ranks call a function instead of a script.
+
+    The launchers of `lost_machines` may fail or hang, and their ranks' results may be None.
+    """
     with tempfile.TemporaryDirectory() as root:
         files = pathlib.Path(root)
         (files / "call").write_text(json.dumps([name_of(function), arguments]))
@@ -54,7 +57,8 @@ def run_launchers(command_lines, ranks, function, **arguments):
                 for words in command_lines
             ]
         try:
-            has_failed = any(launcher.wait(TIMEOUT_S) for launcher in launchers)
+            awaited = [one for index, one in enumerate(launchers) if index not in lost_machines]
+            has_failed = any(launcher.wait(TIMEOUT_S) for launcher in awaited)
         except subprocess.TimeoutExpired:
             has_failed = True
         finally:
@@ -65,7 +69,11 @@ def run_launchers(command_lines, ranks, function, **arguments):
         print(output)
         if has_failed:
             raise RuntimeError(output[-3000:])
-        return [json.loads((files / f"{rank}.json").read_text()) for rank in range(ranks)]
+        paths = [files / f"{rank}.json" for rank in range(ranks)]
+        texts = [
+            None if lost_machines and not path.exists() else path.read_text() for path in paths
+        ]
+        return [json.loads(text or "null") for text in texts]
 
 
 def name_of(function):

@@ -1,6 +1,7 @@
 """Runs functions as the script of a job with several sites, and scripts under real launchers."""
 
 import contextlib
+import ctypes
 import functools
 import json
 import os
@@ -14,6 +15,7 @@ import tempfile
 import traceback
 import warnings
 
+import pytest
 import torch.distributed as dist
 
 import devices
@@ -30,14 +32,29 @@ step_s = 0.02  # the time that a rank reports for each step, however long it has
 _reserved_ports = []
 
 
-def attempt(function, machines=(1, 1), flags=None, device="cpu", state_location=None, **arguments):
+def attempt(
+    function,
+    machines=(1, 1),
+    flags=None,
+    device="cpu",
+    state_location=None,
+    lost_machines=(),
+    **arguments,
+):
     """Call a function as the script of machines with these numbers of ranks.
 
     `flags` are those of `tacit launch`, such as {"ranks_per_site": 1}. Return a dictionary for each
     rank, with its "result" or "error", and its "warnings".
     """
     call = {"script": job.name_of(function), "arguments": arguments, "device": device}
-    return run_ranks(run_rank, machines, flags, state_location=state_location, **call)
+    return run_ranks(
+        run_rank,
+        machines,
+        flags,
+        state_location=state_location,
+        lost_machines=lost_machines,
+        **call,
+    )
 
 
 def run(function, machines=(1, 1), flags=None, **arguments):
@@ -149,6 +166,35 @@ def free_port():
             if len(_reserved_ports) > 100:
                 os.close(_reserved_ports.pop(0))
             return port
+
+
+def start(directory, flags, function, host=None):
+    """Return a machine whose ranks call a function as their script, and fail if it does."""
+    files = directory.with_name(f"{directory.name}.files")
+    files.mkdir(exist_ok=True)
+    call = job.name_of(run_script), {"script": job.name_of(function), "host": host}
+    (files / "call").write_text(json.dumps(call))
+    variables = {"TACIT_PYTHON": job.forked_python(), "TACIT_TEST_FILES": str(files)}
+    place = ["on-host", host] if host else []
+    return Machine(directory, *place, *LAUNCH, *flags, __file__, **variables)
+
+
+def run_script(script, host):
+    if host:  # this process is a fork of one outside the host
+        with open(f"/proc/{os.environ['TACIT_HOST_PIDS'].split()[host - 1]}/ns/net") as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+    run_in_job(Network({}, None), lambda: call_in_group(script, {}))
+
+
+def run_on_hosts(function, directory, *flags):
+    """Call a function with a directory within scripts/hosts, or else skip the test."""
+    code = "import job, pathlib, sys; job.call(sys.argv[1], {'root': pathlib.Path(sys.argv[2])})"
+    python = [sys.executable, "-B", "-c", code, job.name_of(function), directory]
+    command = [ROOT / "scripts/hosts", *flags, "--", *python]
+    status = subprocess.run(command, cwd=pathlib.Path(__file__).parent).returncode
+    if status == 77:
+        pytest.skip("network namespaces are unavailable")
+    assert status == 0
 
 
 class Machine:

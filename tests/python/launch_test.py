@@ -21,11 +21,10 @@ import job
 import launch
 from launch import EXAMPLE, LAUNCH, ROOT, Machine, free_port, local_job
 from tacit.torch._intercept._training import Training
-from tacit.torch._job import _copies
 from tacit.torch._job._network import Network
 from tacit.torch._launch import _rank
 from tacit.torch._launch._script import Script
-from training import machine, make_model, make_optimizer, rank, train, values_of
+from training import make_model, make_optimizer, rank, train, values_of
 
 RESTARTS = ["--max-restarts=1", "--share=saved.pt"]
 
@@ -101,88 +100,6 @@ def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
     assert re.search("has stopped the job|has been stopped|has been interrupted", output)
     assert ": it adds `--epochs=999`" in output
     assert "has passed other arguments" in first.output
-
-
-def shared_files():
-    return {str(path): path.read_text() for path in pathlib.Path().rglob("*") if path.is_file()}
-
-
-def share_from_own_directory():
-    name = str(rank())
-    own = {"0": {"a": "new", "b/c": 5_000_000 * "c", "empty": ""}, "1": {"a": "old", "own": "1"}}
-    os.mkdir(name)
-    os.chdir(name)
-    for file, text in own.get(name, {}).items():
-        path = pathlib.Path("out", file)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-    return launch.run_rank(job.name_of(shared_files))["result"]
-
-
-def test_share_replaces_only_the_files_of_the_first_machine():
-    flags = {"share": ["out", "missing"]}
-    first, second, third = launch.run_ranks(share_from_own_directory, (1, 1, 1), flags)
-    assert first["out/a"] == "new"
-    assert [second == first | {"out/own": "1"}, third == first] == [True, True]
-
-
-def shared_links():
-    files = (path / "weights" for path in pathlib.Path("out").iterdir())
-    weights = {file.parent.name: file.read_text() for file in files if file.exists()}
-    return os.readlink("out/latest"), weights
-
-
-def share_links():
-    name = str(rank())
-    out = pathlib.Path(name, "out").absolute()
-    (out / "step1").mkdir(parents=True)
-    if rank() == 0:
-        for directory in (out / "step2", out.with_name("outside")):
-            directory.mkdir()
-            (directory / "weights").write_text(directory.name)
-        (out / "best").symlink_to(out / "step2")
-        (out / "data").symlink_to("../outside")
-        (out / "data/cycle").symlink_to(".")
-    (out / "latest").symlink_to("step2" if rank() == 0 else "step1")
-    os.chdir(name)
-    return launch.run_rank(job.name_of(shared_links))
-
-
-@pytest.mark.parametrize(
-    ("path", "expected"),
-    [
-        ("out", {"best": "step2", "data": "outside", "latest": "step2", "step2": "step2"}),
-        ("out/latest", {"latest": "step2", "step2": "step2"}),
-    ],
-)
-def test_share_copies_links_to_directories(path, expected):
-    _, second = launch.run_ranks(share_links, (1, 1), {"share": path})
-    assert second["result"] == ["step2", expected]
-
-
-def share_slowly():
-    """Copy for longer than any wait may take. The second rank of each machine takes no part."""
-    _copies._STALL_S = 2
-    _copies._PIECE_BYTES = 50_000
-    original = _rank.Collectives
-
-    def impatient(network):
-        collectives = original(network)
-        collectives.timeout_s = 2
-        return collectives
-
-    _rank.Collectives = impatient
-    os.makedirs(str(machine()), exist_ok=True)
-    os.chdir(str(machine()))
-    if rank() == 0:
-        pathlib.Path("saved").write_text(500_000 * "x")
-    return launch.run_rank(job.name_of(shared_files))
-
-
-@pytest.mark.full
-def test_a_copy_that_makes_progress_does_not_time_out():
-    for outcome in launch.run_ranks(share_slowly, (2, 2), {"share": "saved", "mbit": 1}):
-        assert outcome.get("result") == {"saved": 500_000 * "x"}, outcome.get("error")
 
 
 def run_on_two_machines(directory, source, name="train.py", **variables):
@@ -488,16 +405,16 @@ def capture(interface):
     return ports, data
 
 
-def train_behind_firewalls(directory):
+def train_behind_firewalls(root):
     """Run within scripts/hosts."""
     sys.path.append(str(ROOT / "tests/hosts"))
     import firewalls
 
     def start(host, *options):
         command = ["on-host", host, *LAUNCH, *options, *script]
-        return stack.enter_context(Machine(directory / str(host), *command))
+        return stack.enter_context(Machine(root / str(host), *command))
 
-    script, holds = pausing_example(directory, 5, 0, 2)
+    script, holds = pausing_example(root, 5, 0, 2)
     for host in (2, 3):
         firewalls.refuse_inbound(host)
     with contextlib.ExitStack() as stack:
@@ -537,15 +454,7 @@ def train_behind_firewalls(directory):
 @pytest.mark.full
 @pytest.mark.skipif(not shutil.which("nft"), reason="nft not found")
 def test_three_sites_with_one_port_survive_an_outage_and_a_kill(tmp_path):
-    hosts = [ROOT / "scripts/hosts", "-n", "3", "--rate=5mbit", "--burst=3000", "--"]
-    code = subprocess.run([*hosts, sys.executable, "-B", __file__, tmp_path]).returncode
-    if code == 77:
-        pytest.skip("network namespaces are unavailable")
-    assert code == 0
-
-
-if __name__ == "__main__":
-    train_behind_firewalls(pathlib.Path(sys.argv[1]))
+    launch.run_on_hosts(train_behind_firewalls, tmp_path, "-n3", "--rate=5mbit", "--burst=3000")
 
 
 SAVING_SCRIPT = """

@@ -162,7 +162,7 @@ class Weights(_Callbacks):
         ("timeout_s", ctypes.c_double),
         ("read", _callback(_size, _pointer)),
         ("write", _callback(_size, _pointer)),
-        ("poll", _callback(_size, _size)),
+        ("poll", _callback()),
     ]
 
 

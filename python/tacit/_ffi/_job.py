@@ -1,14 +1,34 @@
 """The Python counterpart of `tacit_job`."""
 
 import ctypes
+import enum
 import json
 import socket
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._errors import Error
 from ._callbacks import Weights, deferring_signals
 from ._native import EXCEPTIONS, check, library
+
+
+class Outcome(enum.IntEnum):
+    """Mirrors `tacit_outcome`."""
+
+    PENDING = 0
+    COMMITTED = 1
+    ABORTED = 2
+
+
+class MachineStatus(NamedTuple):
+    """See `tacit_job_status`."""
+
+    sent_bytes: float = 0
+    is_starting: bool = False
+    error: str = ""
+    checkpoint: str = ""
+    is_sending: bool = False
+    must_restart: bool = False
 
 
 class Job:
@@ -43,8 +63,29 @@ class Job:
             )
             return bool(check(result))
 
-    def check(self, timeout_s: float) -> None:
-        _check(library.tacit_job_check(self._open_handle, timeout_s))
+    def check(self, timeout_s: float) -> int:
+        """Return the latest generation."""
+        return _check(library.tacit_job_check(self._open_handle, timeout_s))
+
+    def status(self, summary: str | None = None) -> MachineStatus:
+        text = ctypes.c_char_p()
+        encoded = None if summary is None else summary.encode(errors="replace")
+        _check(library.tacit_job_status(self._open_handle, encoded, ctypes.byref(text)))
+        return MachineStatus(**json.loads(text.value or b""))
+
+    def members(self) -> dict[str, Any]:
+        return dict(json.loads(library.tacit_job_members(self._open_handle)))
+
+    def vote(self, generation: int, operation: str, voters: int) -> None:
+        _check(library.tacit_job_vote(self._open_handle, generation, operation.encode(), voters))
+
+    def outcome(self, generation: int, operation: str, timeout_s: float) -> Outcome:
+        arguments = generation, operation.encode(), timeout_s
+        return Outcome(_check(library.tacit_job_outcome(self._open_handle, *arguments)))
+
+    def report(self, generation: int, peer: int, reason: str) -> None:
+        text = reason.encode(errors="replace")
+        _check(library.tacit_job_report(self._open_handle, generation, peer, text))
 
     def abort(self, reason: str) -> None:
         _check(library.tacit_job_abort(self._open_handle, reason.encode(errors="replace")))

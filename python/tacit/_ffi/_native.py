@@ -9,7 +9,7 @@ import pathlib
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 17
+ABI = 18
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -136,6 +136,7 @@ def _load() -> ctypes.CDLL:
     library.tacit_send_piece.restype = real
     library.tacit_job_close.restype = None
     library.tacit_job_describe.restype = text
+    library.tacit_job_members.restype = text
     library.tacit_checksum.argtypes = size, size, pointer
     library.tacit_open.argtypes = text, pointer
     library.tacit_job_open.argtypes = text, pointer
@@ -169,6 +170,7 @@ def _load() -> ctypes.CDLL:
         "exit_barrier": (real,),
         "close": (),
         "set_step_time": (real,),
+        "reserve_link": (real,),
         "set_timeout": (real,),
         "set_lr": (real,),
         "set_weight_decay": (pointer, size),
@@ -183,6 +185,11 @@ def _load() -> ctypes.CDLL:
         "job_store": (pointer,),
         "job_copy": (pointer, size, pointer),
         "job_check": (real,),
+        "job_status": (text, pointer),
+        "job_members": (),
+        "job_vote": (integer, text, size),
+        "job_outcome": (integer, text, real),
+        "job_report": (integer, integer, text),
         "job_abort": (text,),
         "job_end": (),
         "job_close": (),

@@ -82,6 +82,8 @@ class Engine {
   // Returns true if the membership may change. Request::wait() and begin_compute() may then throw
   // MembershipChanged.
   [[nodiscard]] virtual bool is_elastic() const { return false; }
+  // Returns true if a membership change interrupts all remaining nodes in the same wait.
+  [[nodiscard]] virtual bool changes_in_lockstep() const { return false; }
   // Returns the number of waits and steps that this node has begun. It identifies the point at which a
   // membership change interrupted the node.
   [[nodiscard]] long progress() const { return progress_; }

@@ -1,6 +1,5 @@
 #include "backends/process_engine.h"
 
-#include <cassert>
 #include <limits>
 #include <optional>
 
@@ -71,6 +70,7 @@ Request ProcessEngine::all_reduce(const AllReduceOp& op) {
   current.active = &current.all_reduce;
   current.step = tagged(op).step;
   current.all_reduce.open(tagged(op), rank(), now());
+  expect_commit(id);
   return {this, id};
 }
 
@@ -80,11 +80,33 @@ void ProcessEngine::open(int id, const Exchange& exchange) {
   current.step = exchange.step;
   current.confirmed_s = std::numeric_limits<double>::infinity();
   current.exchange.open(exchange, rank());
+  expect_commit(id);
+}
+
+// The vote leaves as soon as the round is complete, so that its commit overlaps with computation too.
+void ProcessEngine::expect_commit(int id) {
+  if (context_.commits == nullptr) return;
+  const auto channel = static_cast<std::size_t>(id / 2);
+  Round& current = round(id);
+  current.uncommitted = fmt::format("{}.{}", channel, ++opened_[channel]);
+  current.owes_vote = true;
+  vote_if_complete(current);
+}
+
+void ProcessEngine::vote_if_complete(Round& current) const {
+  const bool is_due = current.owes_vote && current.active->pending_receives() == 0;
+  if (is_due && current.owes_vote.exchange(false)) context_.commits->vote(current.uncommitted);
 }
 
 std::span<const Message> ProcessEngine::wait(int id) {
   Round& current = round(id);
   await(id, current.active->pending_receives());
+  if (!current.uncommitted.empty()) {
+    const double begin = now();
+    context_.commits->await_commit(current.uncommitted);
+    current.uncommitted.clear();
+    traffic_.waited_s += now() - begin;
+  }
   if (current.active == &current.exchange) return current.exchange.messages();
   current.last_arrival_s = current.all_reduce.close();
   return {};
@@ -96,7 +118,10 @@ void ProcessEngine::wait_sent(int id) {
 }
 
 void ProcessEngine::await(int id, const std::atomic<int>& pending) {
-  if (pending != 0) block(id, pending);
+  if (pending == 0) return;
+  if (context_.commits == nullptr) return block(id, pending);
+  context_.commits->await_transfers([&] { block(id, pending); },
+                                    [&] { return round(id).active->receive_progress().peer; });
 }
 
 void ProcessEngine::block(int id, const std::atomic<int>& pending) {
@@ -160,17 +185,20 @@ ProcessEngine::Round& ProcessEngine::find_round(const Tag& tag) const {
 
 void ProcessEngine::on_received(int peer, const Tag& tag, const ByteRange& bytes) {
   Round& current = find_round(tag);
-  assert(current.step == tag.step);
+  if (current.step != tag.step) return;  // a confirmation whose wait a membership change has ended
   bytes_transferred_ += bytes.last - bytes.first;
   const bool confirms =
       current.active == &current.exchange && tag.phase == TransportExchange::confirmation_phase;
   (confirms ? current.confirmed_s : current.received_s) = now();
   current.active->on_received(peer, tag, bytes);
+  vote_if_complete(current);
 }
 
 void ProcessEngine::on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) {
   bytes_transferred_ += last - first;
-  find_round(tag).active->on_sent(peer, tag, first, last);
+  Round& current = find_round(tag);
+  current.active->on_sent(peer, tag, first, last);
+  vote_if_complete(current);
 }
 
 }  // namespace tacit

@@ -12,6 +12,22 @@
 
 namespace tacit {
 
+// Makes each round count on all remaining nodes or on none: a node uses a result only once all have voted
+// that they hold it. See docs/concepts/membership.md.
+class Commits {
+ public:
+  // Votes for a round that is complete on this node. Thread-safe, and does not block.
+  virtual void vote(const std::string& round) = 0;
+  // Waits for the commit of a round, or throws MembershipChanged.
+  virtual void await_commit(const std::string& round) = 0;
+  // Runs a wait for transfers. If that fails, reports the node at fault, or else the one that `late_node`
+  // returns, and waits for the membership to change. Returns early once it has.
+  virtual void await_transfers(const std::function<void()>& wait, const std::function<int()>& late_node) = 0;
+
+ protected:
+  ~Commits() = default;
+};
+
 // A rank's position in its job and the settings of its engine.
 struct RankContext {
   int rank = 0, size = 1;
@@ -19,6 +35,7 @@ struct RankContext {
   std::chrono::steady_clock::time_point begin;  // start time of the run
   bool elastic = false;                         // the membership may change
   std::function<void()> poll = {};              // see `ProcessBackend::set_poll_callback`
+  Commits* commits = nullptr;                   // if rounds need them
 };
 
 class ProcessEngine : public Engine, private TransportObserver {
@@ -43,6 +60,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   bool sends_copies() const override { return true; }
   bool has_async_progress() const final { return transport_.has_async_progress(); }
   bool is_elastic() const final { return context_.elastic; }
+  bool changes_in_lockstep() const final { return context_.commits != nullptr; }
   void begin_compute() final;
   void end_compute(long step) final { status_.step = step; }
   double now() const final;
@@ -56,6 +74,8 @@ class ProcessEngine : public Engine, private TransportObserver {
     std::atomic<long> step{-1};
     double last_arrival_s = 0;
     std::atomic<double> received_s = 0, confirmed_s = 0;
+    std::string uncommitted;  // the round's name, until its commit has arrived
+    std::atomic<bool> owes_vote = false;
     TransportExchange exchange;
     TransportAllReduce all_reduce;
     TransportRound* active = &exchange;  // whichever of the two was opened last
@@ -89,6 +109,8 @@ class ProcessEngine : public Engine, private TransportObserver {
  private:
   void on_received(int peer, const Tag& tag, const ByteRange& bytes) final;
   void on_sent(int peer, const Tag& tag, std::size_t first, std::size_t last) final;
+  void expect_commit(int id);
+  void vote_if_complete(Round& current) const;
   void block(int id, const std::atomic<int>& pending);
   [[nodiscard]] Round& find_round(const Tag& tag) const;
   [[nodiscard]] Status waiting_status(int id, double since) const;
@@ -100,6 +122,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   std::atomic<std::size_t> bytes_transferred_{0};  // bytes sent and received
   Status status_;
   long rewinds_ = 0;
+  std::array<long, channels> opened_{};  // rounds, by channel
 };
 
 // Returns a backend with a single node and no communication.

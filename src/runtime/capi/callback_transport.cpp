@@ -78,9 +78,14 @@ Position CallbackTransport::position_of(int rank) {
   return peers_[static_cast<std::size_t>(rank)].position;
 }
 
+int CallbackTransport::failed_rank() {
+  const std::lock_guard lock(mutex_);
+  return failed_rank_;
+}
+
 void CallbackTransport::abort(const std::string& reason) {
   const std::lock_guard lock(mutex_);
-  set_failure(fmt::format("rank {} failed: {}", network_.rank, reason));
+  set_failure(network_.rank, fmt::format("rank {} failed: {}", network_.rank, reason));
   send_to_all({.kind = Kind::abort}, failure_);
 }
 
@@ -90,8 +95,10 @@ void CallbackTransport::fail_lost() const {
                              std::ranges::find_if(peers_, &Peer::has_closed)->rank);
 }
 
-void CallbackTransport::set_failure(const std::string& reason) {
-  if (failure_.empty()) failure_ = reason;
+void CallbackTransport::set_failure(int rank, const std::string& reason) {
+  if (!failure_.empty()) return;
+  failure_ = reason;
+  failed_rank_ = rank;
 }
 
 void CallbackTransport::send_to_all(const Header& header, const std::string& body) {
@@ -115,7 +122,7 @@ void CallbackTransport::run_sender(Peer& peer) {
     lock.unlock();
     const bool is_sent = write(&header, sizeof header) && write(body.data(), body.size());
     lock.lock();
-    if (!is_sent) set_failure(fmt::format("the connection to rank {} has failed", peer.rank));
+    if (!is_sent) set_failure(peer.rank, fmt::format("the connection to rank {} has failed", peer.rank));
     if (!is_sent || header.kind == Kind::close) break;
     if (header.kind != Kind::data || header.engine != engine_ || observer_ == nullptr) continue;
     is_in_observer_ = true;
@@ -137,12 +144,12 @@ void CallbackTransport::run_receiver(Peer& peer) {
     frame.body.resize(is_open ? frame.header.body_bytes : 0);
     is_open = is_open && read(frame.body.data(), frame.body.size());
     const std::lock_guard lock(mutex_);
-    if (!is_open) set_failure(fmt::format("the connection to rank {} has failed", peer.rank));
+    if (!is_open) set_failure(peer.rank, fmt::format("the connection to rank {} has failed", peer.rank));
     switch (is_open ? frame.header.kind : Kind::close) {
       case Kind::data: peer.arrived.push_back(std::move(frame)); break;
       case Kind::text: peer.texts.push_back(std::move(frame.body)); break;
       case Kind::position: peer.position = frame.header.position; break;
-      case Kind::abort: set_failure(frame.body); break;
+      case Kind::abort: set_failure(peer.rank, frame.body); break;
       case Kind::close:
         peer.outgoing.push_back({{.kind = Kind::close}, ""});
         ++finished_threads_;
@@ -173,7 +180,7 @@ bool CallbackTransport::deliver_one(Peer& peer) {
     const auto body = std::as_bytes(std::span(frame->body));
     const bool fits = op.exact ? total == op.payload.size() : total <= op.payload.size();
     if (!fits || first > last || last > total || body.size() != scalars.size() + last - first) {
-      set_failure(fmt::format("rank {} has sent a message of an unexpected size", peer.rank));
+      set_failure(peer.rank, fmt::format("rank {} has sent a message of an unexpected size", peer.rank));
       return false;
     }
     std::ranges::copy(body.first(scalars.size()), scalars.begin());

@@ -36,6 +36,8 @@ class CallbackTransport final : public Transport {
   // Returns a peer's next text, or nothing after `seconds`. Throws like wait().
   std::optional<std::string> receive_text(int rank, double seconds);
   Position position_of(int rank);
+  // Returns the rank that has caused the first failure, or -1.
+  int failed_rank();
 
   std::vector<Member> members;  // by rank, for error messages
 
@@ -73,7 +75,7 @@ class CallbackTransport final : public Transport {
   void deliver();
   bool deliver_one(Peer& peer);
   [[noreturn]] void fail_lost() const;
-  void set_failure(const std::string& reason);
+  void set_failure(int rank, const std::string& reason);
 
   const tacit_network network_;
   std::recursive_mutex mutex_;  // the observer sends and receives
@@ -83,6 +85,7 @@ class CallbackTransport final : public Transport {
   long engine_ = 0;
   bool is_in_observer_ = false;
   std::string failure_;
+  int failed_rank_ = -1;
   std::size_t finished_threads_ = 0;
   std::vector<std::jthread> threads_;
 };

@@ -1,6 +1,7 @@
 // Implements include/tacit/job.h.
 #include "capi/job.h"
 
+#include <fmt/ranges.h>
 #include <unistd.h>
 
 #include <nlohmann/json.hpp>
@@ -9,11 +10,10 @@
 #include "backends/process_backend.h"
 #include "backends/tcp/local_sockets.h"
 #include "base/error.h"
+#include "base/progress_bar.h"
 #include "base/system.h"
 #include "base/text.h"
 #include "capi/bound_tensors.h"
-#include "capi/callback_backend.h"
-#include "capi/socket_network.h"
 #include "capi/status.h"
 #include "method/recipe.h"
 #include "session/script_options.h"
@@ -22,7 +22,6 @@
 namespace tacit {
 namespace {
 
-constexpr double outage_s = 120;  // that a job survives
 constexpr double start_s = 3600;  // for all ranks to import their libraries
 
 std::string launcher_variable(const std::string& name) {
@@ -43,33 +42,30 @@ int launcher_number(const std::string& name, std::optional<int> fallback = {}) {
 tcp::JobOptions parse_job_options(const char* text) {
   const auto json = nlohmann::json::parse(text != nullptr ? text : "{}");
   tcp::JobOptions options;
-  options.machines = launcher_number("GROUP_WORLD_SIZE");
   options.ranks_per_site = json.value("ranks_per_site", options.ranks_per_site);
   options.mbit = json.value("mbit", options.mbit);
   options.method = without_recipe_file(json.value("method", options.method));
   options.steps = json.value("steps", options.steps);
   options.steps_per_epoch = json.value("steps_per_epoch", options.steps_per_epoch);
   options.share = json.value("share", options.share);
-  if (options.ranks_per_site < 0) fail("--ranks-per-site must be positive, got {}", options.ranks_per_site);
-  check_script_options(options);
+  options.min_machines = json.value("min_nodes", options.min_machines);
+  options.heartbeat_timeout_s = json.value("heartbeat_timeout", options.heartbeat_timeout_s);
   return options;
 }
 
-// Throws Error if an option contradicts the first machine's.
 void check_agreement(const char* text, const tcp::JobOptions& first) {
-  const nlohmann::json expected = {{"method", first.method}, {"ranks_per_site", first.ranks_per_site},
-                                   {"steps", first.steps},   {"steps_per_epoch", first.steps_per_epoch},
-                                   {"share", first.share},   {"mbit", first.mbit}};
-  auto given = nlohmann::json::parse(text != nullptr ? text : "{}");
-  if (given.contains("method")) given["method"] = without_recipe_file(given["method"]);
-  for (const auto& [name, value] : expected.items()) {
-    if (given.contains(name) && given[name] != value)
-      fail("the first machine sets the option {} for the whole job, and has {}", name, value.dump());
-  }
+  const auto given = nlohmann::json::parse(text != nullptr ? text : "{}");
+  parse_job_options(text).check_agreement(first, [&](std::string flag) {
+    std::ranges::replace(flag, '-', '_');
+    return given.contains(flag.substr(2));
+  });
 }
 
 // Describes the gateway from torchrun's variables, and not through its store, which is not encrypted.
-tcp::GatewaySettings gateway_under_torchrun(const tcp::JobOptions& options) {
+tcp::GatewaySettings gateway_under_torchrun(tcp::JobOptions options) {
+  options.machines = launcher_number("GROUP_WORLD_SIZE");
+  if (options.ranks_per_site < 0) fail("--ranks-per-site must be positive, got {}", options.ranks_per_site);
+  check_script_options(options);
   tcp::GatewaySettings settings;
   settings.invitation = {launcher_variable("MASTER_ADDR"),
                          launcher_number("TACIT_PORT", tcp::default_gateway_port)};
@@ -104,6 +100,10 @@ tcp::LocalNetwork await_network(const std::string& gateway, int rank) {
   }
 }
 
+std::string dump(const nlohmann::json& value) {
+  return value.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+}
+
 std::string describe_job(const tcp::LocalNetwork& network) {
   const tcp::Roster& roster = network.roster;
   nlohmann::json ranks = nlohmann::json::array();
@@ -114,24 +114,26 @@ std::string describe_job(const tcp::LocalNetwork& network) {
   }
   const tcp::JobOptions& options = roster.options;
   const nlohmann::json description = {
-      {"rank", network.rank},     {"ranks", ranks},         {"restarts", roster.restarts()},
-      {"method", options.method}, {"steps", options.steps}, {"steps_per_epoch", options.steps_per_epoch},
-      {"share", options.share}};
-  return description.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+      {"rank", network.rank},          {"ranks", ranks},
+      {"restarts", roster.restarts()}, {"method", options.method},
+      {"steps", options.steps},        {"steps_per_epoch", options.steps_per_epoch},
+      {"share", options.share},        {"min_nodes", options.min_machines}};
+  return dump(description);
 }
 
 void open_job(tacit_job& job, const char* options) {
-  job.rank = launcher_number("RANK");
-  const tcp::LocalNetwork network = await_network(find_gateway(job, options), job.rank);
-  if (job.rank != network.roster.first_rank(network.roster.own) + launcher_number("LOCAL_RANK"))
-    fail("RANK={} does not follow from the order of the machines and LOCAL_RANK", job.rank);
+  const int rank = launcher_number("RANK");
+  job.network = await_network(find_gateway(job, options), rank);
+  const tcp::LocalNetwork& network = job.network;
+  if (rank != network.roster.first_rank(network.roster.own) + launcher_number("LOCAL_RANK"))
+    fail("RANK={} does not follow from the order of the machines and LOCAL_RANK", rank);
   check_agreement(options, network.roster.options);
   tcp::JobSettings settings;
-  settings.identity.rank = job.rank;
+  settings.identity.rank = rank;
   settings.identity.size = network.roster.size();
   settings.timeout_s = start_s;
   settings.start_timeout_s = start_s;
-  settings.heartbeat_timeout_s = outage_s;
+  settings.heartbeat_timeout_s = network.roster.options.heartbeat_timeout_s;
   settings.describes_status = false;
   tcp::use_gateway(settings, network);
   job.member = tcp::join_job(settings);
@@ -143,39 +145,47 @@ void check_callback(const char* name, int result) {
   if (result != 0) fail<ErrorKind::callback>("tacit_weights.{} failed", name);
 }
 
-bool copy_weights(ProcessBackend& backend, const tacit_weights& weights) {
-  std::size_t done = 0;
-  std::size_t total = 0;
-  const auto poll = [&] { check_callback("poll", weights.poll(weights.user, done, total)); };
+// Sets `have_differed` as soon as it knows, because a repetition may find nothing left to copy.
+void copy_weights(ProcessBackend& backend, const tacit_weights& weights, bool shows_progress,
+                  bool& have_differed) {
+  constexpr std::size_t min_shown_bytes = 1 << 22;
+  std::optional<ProgressBar> bar;
+  const auto poll = [&] { check_callback("poll", weights.poll(weights.user)); };
   const auto read = [&](std::size_t piece, std::span<std::byte> to) {
     check_callback("read", weights.read(weights.user, piece, to.data()));
   };
   const auto write = [&](std::size_t piece, std::span<const std::byte> from) {
     check_callback("write", weights.write(weights.user, piece, from.data()));
   };
-  const auto on_progress = [&](std::size_t new_done, std::size_t new_total) {
-    done = new_done;
-    total = new_total;
+  const auto on_progress = [&](std::size_t done, std::size_t total) {
+    have_differed = true;
+    if (!bar && shows_progress && total > min_shown_bytes) bar.emplace("copying the weights", total);
+    if (bar) bar->update(done);
     poll();
   };
+  if (backend.members().front() != 0) fail<ErrorKind::peer_lost>("the source of the weights has been lost");
   backend.set_poll_callback(poll);
   backend.rendezvous({});
   try {
     long round = 0;
-    const bool have_differed = WeightCopier(backend.open_engine(), round)
-                                   .run({.pieces = {weights.pieces, weights.piece_count},
-                                         .read = read,
-                                         .write = write,
-                                         .on_progress = on_progress});
+    WeightCopier(backend.open_engine(), round)
+        .run({.pieces = {weights.pieces, weights.piece_count},
+              .read = read,
+              .write = write,
+              .on_progress = on_progress});
     backend.close_engine();
-    return have_differed;
-  } catch (...) {
+  } catch (const Error&) {
     backend.abandon_engine(nullptr);
   }
 }
 
 }  // namespace
 }  // namespace tacit
+
+tacit::JobGroup tacit_job::make_group(const std::vector<int>& ranks) {
+  return {member.get(), network.rank, ranks,
+          fmt::format("group {} of {}", ++groups[ranks], fmt::join(ranks, ","))};
+}
 
 int tacit_job_open(const char* options, tacit_job** job) {
   *job = nullptr;
@@ -207,9 +217,13 @@ int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_w
     const tacit_weights own = tacit::copy_versioned(*weights);
     if (own.read == nullptr || own.write == nullptr || own.poll == nullptr)
       tacit::fail<tacit::ErrorKind::invalid_argument>("tacit_weights: the callbacks must not be null");
-    tacit::SocketNetwork sockets(*job->member, job->rank, {ranks, count});
-    const auto backend = tacit::make_callback_backend(sockets.callbacks(), own.timeout_s);
-    return tacit::copy_weights(dynamic_cast<tacit::ProcessBackend&>(*backend), own) ? 1 : 0;
+    const tacit::tcp::Roster& roster = job->network.roster;
+    const bool is_first_of_machine = job->network.rank == roster.first_rank(roster.own);
+    bool have_differed = false;
+    tacit::with_survivors(job->make_group({ranks, ranks + count}), own.timeout_s, [&](const auto& backend) {
+      tacit::copy_weights(*backend, own, is_first_of_machine, have_differed);
+    });
+    return have_differed ? 1 : 0;
   });
 }
 
@@ -218,7 +232,54 @@ int tacit_job_check(tacit_job* job, double timeout_s) {
     for (const std::string& notice : job->gateway ? job->gateway->poll().notices : std::vector<std::string>())
       fmt::print(stderr, "tacit: {}\n", notice);
     job->member->check(timeout_s);
+    return static_cast<int>(job->member->latest_generation().number);
   });
+}
+
+int tacit_job_status(tacit_job* job, const char* summary, const char** json) {
+  thread_local std::string text;
+  return tacit::guarded(TACIT_ERROR_OTHER, [&] {
+    const tacit::tcp::Roster& roster = job->network.roster;
+    std::optional<tacit::tcp::Progress> progress;
+    if (summary != nullptr) {
+      const int remaining = roster.count_machines(job->member->latest_generation().members);
+      progress = {.lost_machines = roster.options.machines - remaining};
+      std::string_view(summary).copy(progress->summary.data(), progress->summary.size() - 1);
+    }
+    const tacit::tcp::MachineStatus status = job->network.status(progress);
+    text = tacit::dump({{"sent_bytes", status.sent_bytes},
+                        {"is_starting", status.is_starting},
+                        {"error", status.error},
+                        {"checkpoint", status.checkpoint},
+                        {"is_sending", status.is_sending},
+                        {"must_restart", status.must_restart}});
+    *json = text.c_str();
+  });
+}
+
+const char* tacit_job_members(const tacit_job* job) {
+  thread_local std::string text;
+  const tacit::tcp::Generation latest = job->member->latest_generation();
+  text = tacit::dump({{"generation", latest.number}, {"ranks", latest.members}, {"reason", latest.reason}});
+  return text.c_str();
+}
+
+int tacit_job_vote(tacit_job* job, int generation, const char* operation, size_t voters) {
+  return tacit::guarded(TACIT_ERROR_OTHER, [&] {
+    job->member->vote(tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation), voters));
+  });
+}
+
+int tacit_job_outcome(tacit_job* job, int generation, const char* operation, double timeout_s) {
+  return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] {
+    const tacit::tcp::Vote vote = tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation), 0);
+    return static_cast<int>(job->member->await_outcome(vote, timeout_s));
+  });
+}
+
+int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason) {
+  return tacit::guarded(TACIT_ERROR_OTHER,
+                        [&] { job->member->report(peer, static_cast<std::uint32_t>(generation), reason); });
 }
 
 int tacit_job_abort(tacit_job* job, const char* reason) {

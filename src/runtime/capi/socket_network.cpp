@@ -47,10 +47,11 @@ int shut_down_sockets(void* user) {
 
 }  // namespace
 
-SocketNetwork::SocketNetwork(tcp::Job& job, int own_rank, std::span<const int> ranks) {
+SocketNetwork::SocketNetwork(tcp::Job& job, int own_rank, std::span<const int> ranks,
+                             const std::string& name) {
   if (std::ranges::count(ranks, own_rank) != 1)
     fail("the ranks of a session must include rank {} once", own_rank);
-  for (const int rank : ranks) sockets_.push_back(rank == own_rank ? -1 : job.open_channel(rank, "rounds"));
+  for (const int rank : ranks) sockets_.push_back(rank == own_rank ? -1 : job.open_channel(rank, name));
 }
 
 SocketNetwork::~SocketNetwork() {

@@ -12,7 +12,7 @@ namespace tacit {
 class SocketNetwork {
  public:
   // Opens a channel to each of the job's `ranks`, which must include `own_rank`, without waiting for them.
-  SocketNetwork(tcp::Job& job, int own_rank, std::span<const int> ranks);
+  SocketNetwork(tcp::Job& job, int own_rank, std::span<const int> ranks, const std::string& name);
   ~SocketNetwork();
   SocketNetwork(const SocketNetwork&) = delete;
   SocketNetwork& operator=(const SocketNetwork&) = delete;

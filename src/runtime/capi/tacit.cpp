@@ -17,10 +17,8 @@
 #include "base/scope_exit.h"
 #include "base/text.h"
 #include "capi/bound_tensors.h"
-#include "capi/callback_backend.h"
 #include "capi/job.h"
 #include "capi/record.h"
-#include "capi/socket_network.h"
 #include "capi/status.h"
 #include "kernels/send_pass.h"
 #include "kernels/sparse_blocks.h"
@@ -29,7 +27,7 @@
 #include "session/script_calls.h"
 
 struct tacit_session {
-  std::optional<tacit::SocketNetwork> sockets;  // of `network`
+  std::optional<tacit::JobGroup> group;
   std::shared_ptr<tacit::Backend> backend;
   tacit::LoopSettings settings;
   tacit::BoundStorage memory;
@@ -184,14 +182,6 @@ tacit::Identity launcher_identity() {
 
 void create_backend(tacit_session& session) {
   std::string& text = session.settings.backend;
-  if (session.network) {
-    if (!text.empty()) fail("backend={} cannot be combined with a tacit_job or tacit_network", text);
-    if (session.min_ranks > 0) fail("min_ranks is not supported with a tacit_job or tacit_network");
-    session.backend = tacit::make_callback_backend(*session.network, session.timeout_s.value_or(1800));
-    text = "external";
-    session.settings.has_own_network = true;
-    return;
-  }
   if (text.empty())
     text = tacit::default_backend_for(tacit::resolve_identity({}, tacit::process_environment(), false));
   tacit::Spec spec = tacit::parse_spec(text);
@@ -226,6 +216,22 @@ void limit_schedule(tacit_session& session) {
   if (session.optimizers_differ) tacit::schedules().set_argument(spec, "gradients", tacit::Value(false));
 }
 
+void start_on_own_network(tacit_session& session) {
+  tacit::LoopSettings& settings = session.settings;
+  if (!settings.backend.empty())
+    fail("backend={} cannot be combined with a tacit_job or tacit_network", settings.backend);
+  if (session.min_ranks > 0) fail("min_ranks is not supported with a tacit_job or tacit_network");
+  settings.backend = "external";
+  settings.has_own_network = true;
+  const auto start_on = [&](std::shared_ptr<tacit::Backend> backend) {
+    session.backend = std::move(backend);
+    session.loop.emplace(settings, *session.backend, session.memory);
+  };
+  const double timeout_s = session.timeout_s.value_or(1800);
+  if (session.group) return tacit::with_survivors(*session.group, timeout_s, start_on);
+  start_on(std::make_shared<tacit::CallbackBackend>(*session.network, timeout_s));
+}
+
 void start(tacit_session& session) {
   constexpr const char* dtypes[] = {"float32", "float64", "float16", "bfloat16"};
   tacit::LoopSettings& settings = session.settings;
@@ -236,9 +242,10 @@ void start(tacit_session& session) {
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
   limit_schedule(session);
-  create_backend(session);
   for (const tacit::BoundTensor& tensor : parameters)
     settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
+  if (session.group || session.network) return start_on_own_network(session);
+  create_backend(session);
   session.loop.emplace(settings, *session.backend, session.memory);
 }
 
@@ -425,6 +432,10 @@ int tacit_fingerprint_batch(tacit_session* session, double fingerprint) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.fingerprint_batch(fingerprint); });
 }
 
+int tacit_reserve_link(tacit_session* session, double fraction) {
+  return with_loop(session, [&](ExternalLoop& loop) { loop.reserve_link(fraction); });
+}
+
 int tacit_set_step_time(tacit_session* session, double seconds) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.set_step_time(seconds); });
 }
@@ -483,12 +494,11 @@ int tacit_exit_barrier(tacit_session* session, double timeout_s) {
 
 void tacit_close(tacit_session* session) {
   if (session == nullptr || is_inherited(session)) return;
-  if (session->sockets) session->sockets->shut_down();  // the job reports any failure
+  if (auto* const backend = dynamic_cast<tacit::JobBackend*>(session->backend.get()))
+    backend->shut_down();  // the job reports any failure
   delete session;
 }
 
 int tacit_set_job(tacit_session* session, tacit_job* job, const int* ranks, size_t count) {
-  return before_start(session, __func__, [&] {
-    session->network = session->sockets.emplace(*job->member, job->rank, std::span(ranks, count)).callbacks();
-  });
+  return before_start(session, __func__, [&] { session->group = job->make_group({ranks, ranks + count}); });
 }

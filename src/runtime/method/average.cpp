@@ -49,6 +49,7 @@ void AverageScalars::roll_back() {
 
 void AverageScalars::share_times(const PeriodStats& stats) {
   shared_bytes_ = cost.bytes;
+  sums_[reserved_term] = node_.batch.reserved_link;
   sums_[step_term] = maximum_term(stats.computed_s / std::max(1.0, stats.timed_steps));
   sums_[codec_term] = maximum_term(cost.codec_s);
   sums_[received_term] = minimum_term(cost.received_s);
@@ -57,6 +58,7 @@ void AverageScalars::share_times(const PeriodStats& stats) {
 
 RoundTimes AverageScalars::shared_times() const {
   constexpr double time_slice_s = 0.004;  // a background thread may wait this long for a busy CPU
+  constexpr double max_reserved = 0.9;
   const double nodes = node_.engine.size();
   return {shared_bytes_,
           minimum_of(sums_[received_term], nodes),
@@ -64,7 +66,8 @@ RoundTimes AverageScalars::shared_times() const {
           maximum_of(sums_[step_term], nodes),
           maximum_of(sums_[codec_term], nodes),
           node_.engine.overlaps_rounds(),
-          node_.engine.has_async_progress() ? time_slice_s : 0};
+          node_.engine.has_async_progress() ? time_slice_s : 0,
+          std::min(sums_[reserved_term], max_reserved)};
 }
 
 bool AverageScalars::is_idle() const {

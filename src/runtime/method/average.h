@@ -81,7 +81,8 @@ class AverageScalars {
     distance,
     compute_s,
     wait_s,
-    // With `adapts_to_link`, terms of extremes.h take the place of the last two.
+    // With `adapts_to_link`, a sum and two terms of extremes.h take the place of the last three.
+    reserved_term = distance,
     step_term = compute_s,
     codec_term = wait_s,
     received_term,

@@ -104,9 +104,9 @@ bool GradientRound::close() {
   return true;
 }
 
-// A training script cannot recompute its gradient, which survives only in the residual, if there is one.
+// A gradient that is not repeated survives only in the residual, if there is one.
 bool GradientRound::abort() {
-  const bool recompute = awaits_result_ && node_.storage == nullptr;
+  const bool recompute = awaits_result_ && node_.repeats_batches();
   if (!status_.open) return recompute;
   all_reduce().roll_back();
   const Buffer residual = node_.buffers.gradient_residual;

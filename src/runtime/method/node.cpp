@@ -112,7 +112,7 @@ void Node::open_gradients(const Batch& batch) {
   agreement_.open();
   if (!context_.schedule.state().wants_probe()) return begin_step();
   context_.rounds = {};
-  in_step_ = context_.storage != nullptr;  // a training script cannot compute the batch again
+  in_step_ = !context_.repeats_batches();
   probe_.open();
 }
 

@@ -24,6 +24,9 @@ struct NodeContext {
   [[nodiscard]] double lr() const { return method.lr(batch.step, horizon); }
   // The outer optimizer may divide by the inner learning rate, so a vanishing one is clamped.
   [[nodiscard]] double clamped_lr(long step) const;
+  // Returns whether a batch is submitted again if a membership change has interrupted its gradients. A
+  // script's still has them, but only if no other node is ahead.
+  [[nodiscard]] bool repeats_batches() const { return storage == nullptr || engine.changes_in_lockstep(); }
   [[nodiscard]] Group all_nodes() const { return {0, 1, engine.size()}; }
   // Returns the random keys of a compressor, which differ for every step, channel and node.
   [[nodiscard]] StepKeys keys(Channel channel, long step) const;

@@ -16,6 +16,7 @@ struct Batch {
   double loss = 0;
   bool out_of_data = false;  // no batch was computed
   double computed_s = 0;
+  double reserved_link = 0;  // the fraction that other traffic needs
 };
 
 enum class Role : unsigned char {

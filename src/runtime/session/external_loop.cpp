@@ -44,8 +44,10 @@ bool ExternalLoop::begin_step(const LoopBatch& batch) {
   ready_gradients_.clear();
   if (run_.has_ended()) return false;
   if (run_.progress.begin_step(batch)) {
-    run_.attempt([this] { submit_batch(); });
-    run_until_script();
+    do {  // again if a membership change has interrupted the step on all nodes
+      run_.attempt([this] { submit_batch(); });
+      run_until_script();
+    } while (stage() == Stage::between_steps && run_.progress.step() < run_.progress.script_step());
   } else {
     run_.attempt([this] { skip_batch(); });
   }
@@ -62,6 +64,11 @@ void ExternalLoop::set_timeout(double seconds) {
   run_.throw_if_failed();
   if (!(seconds > 0)) fail("the timeout must be positive, got {}", seconds);
   run_.generation().engine.set_timeout(seconds);
+}
+
+void ExternalLoop::reserve_link(double fraction) {
+  if (!(fraction >= 0 && fraction < 1)) fail("the reserved fraction must be in [0, 1), got {}", fraction);
+  reserved_link_ = fraction;
 }
 
 void ExternalLoop::set_weight_decays(std::span<const double> decays) {
@@ -206,7 +213,7 @@ void ExternalLoop::submit_batch() {
   const LoopBatch& batch = run_.progress.batch();
   const bool has_loss = !std::isnan(batch.loss);
   const double loss = has_loss ? batch.loss : 0;
-  synchronizer().submit_batch({batch.usable ? loss : unknown, has_loss, false, step_s_});
+  synchronizer().submit_batch({batch.usable ? loss : unknown, has_loss, false, step_s_, reserved_link_});
 }
 
 // After a membership change the other ranks may be some steps ahead. The script skips batches to catch up.

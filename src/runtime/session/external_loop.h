@@ -42,6 +42,8 @@ class ExternalLoop {
   bool end_step();
   // Replaces the measured time of the following steps.
   void set_step_time(double seconds) { step_s_ = seconds; }
+  // Leaves a fraction of the link to other traffic.
+  void reserve_link(double fraction);
   // Replaces the learning rate of the step that awaits its update.
   void set_lr(double lr);
   // See tacit_set_timeout.
@@ -78,7 +80,8 @@ class ExternalLoop {
   BatchFingerprint fingerprint_{run_.progress, run_.log.warnings()};
   ReadyGradients ready_gradients_{run_.settings.layout};
   Stage stage_ = Stage::between_steps;
-  double step_s_ = 0;                  // see `set_step_time`
+  double step_s_ = 0;  // see `set_step_time`
+  double reserved_link_ = 0;
   std::vector<double> weight_decays_;  // by tensor, or empty
 };
 

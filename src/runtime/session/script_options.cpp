@@ -6,6 +6,10 @@
 namespace tacit {
 
 void check_script_options(const tcp::JobOptions& options) {
+  if (options.min_machines < 0 || options.min_machines > options.machines)
+    fail("--min-nodes must be between 1 and --nnodes {}, got {}", options.machines, options.min_machines);
+  if (!(options.heartbeat_timeout_s > 0))
+    fail("--heartbeat-timeout must be positive, got {}", options.heartbeat_timeout_s);
   const Method method = make_method(load_script_recipe(options.method), [](const auto&) { return nullptr; });
   if (method.optimizer_state != OptimizerStatePolicy::keep)
     fail("sites do not share their optimizers' state; choose another --method");

@@ -142,7 +142,7 @@ void Synchronizer::begin_batch() {
 void Synchronizer::submit_batch(const BatchResult& result) {
   if (!result.out_of_data && result.has_loss) measurement_.add_loss(result.loss);
   engine_.end_compute(step_);
-  Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_};
+  Batch batch{step_, result.loss, result.out_of_data, engine_.now() - batch_start_s_, result.reserved_link};
   if (result.step_s > 0) {
     batch.computed_s = result.step_s;
   } else if (task_ == nullptr) {

@@ -26,6 +26,7 @@ struct BatchResult {
   bool has_loss = true;  // if false, `loss` is left out of log records
   bool out_of_data = false;
   double step_s = 0;  // replaces the measured time if it is positive
+  double reserved_link = 0;
 };
 
 // Runs a Node through the phases of each step, and logs, saves checkpoints and resynchronizes between steps.

@@ -90,7 +90,8 @@ void Synchronizer::resync() {
   resync_.reset();
   if (engine_.rank() == run_.backend.first_rank()) saved_->log->complete();
   measurement_.put_model_buffers();
-  if (task_ == nullptr) node_.optimizers_diverged();  // a script's optimizer state is not shared
+  // A script's optimizer state is not shared, and may lack steps that others have taken.
+  if (task_ == nullptr && !engine_.changes_in_lockstep()) node_.optimizers_diverged();
   node_.store_model();
   saved_->archive = {};
   saved_->buffers.clear();

@@ -25,6 +25,7 @@ void add_doctor_command(CLI::App& program);
 void add_reproduce_command(CLI::App& program);
 void add_bench_command(CLI::App& program);
 void add_launch_command(CLI::App& program);
+void add_restore_command(CLI::App& program);
 void add_trial_command(CLI::App& program);
 void add_evaluate_command(CLI::App& program);
 void add_export_command(CLI::App& program);

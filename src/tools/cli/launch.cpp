@@ -113,31 +113,14 @@ void reject_unused_flags(const LaunchFlags& flags) {
     }
   };
   if (flags.is_native)
-    reject({"--method", "--steps", "--steps-per-epoch", "--share", "--state-location", "--module"},
+    reject({"--method", "--steps", "--steps-per-epoch", "--share", "--min-nodes", "--heartbeat-timeout",
+            "--state-location", "--module"},
            "is for a script, not for --no-python");
   if (!flags.is_native)
     reject({"--min-ranks", "--respawn"},
-           "is for --no-python; a script's job restarts after a failure, with --max-restarts");
+           "is for --no-python; a script's job has --min-nodes and --max-restarts");
   if (!flags.endpoint.empty())
     reject({"--master-addr"}, "has no effect, because --rdzv-endpoint includes the address");
-}
-
-// Throws Error if this machine has a flag that contradicts the first machine's.
-void check_agreement(const LaunchFlags& flags, const tcp::JobOptions& first) {
-  const tcp::JobOptions own = job_options(flags);
-  const auto compare = [&](const char* flag, auto field) {
-    if (flags.has(flag) && own.*field != first.*field)
-      fail("launch: the first machine sets {} for the whole job, and has {}", flag, first.*field);
-  };
-  compare("--nnodes", &tcp::JobOptions::machines);
-  compare("--ranks-per-site", &tcp::JobOptions::ranks_per_site);
-  compare("--max-restarts", &tcp::JobOptions::max_restarts);
-  compare("--min-ranks", &tcp::JobOptions::min_ranks);
-  compare("--mbit", &tcp::JobOptions::mbit);
-  compare("--method", &tcp::JobOptions::method);
-  compare("--steps", &tcp::JobOptions::steps);
-  compare("--steps-per-epoch", &tcp::JobOptions::steps_per_epoch);
-  compare("--share", &tcp::JobOptions::share);
 }
 
 bool is_own_host(const std::string& host) {
@@ -209,16 +192,37 @@ tcp::GatewaySettings gateway_settings(const LaunchFlags& flags) {
   return settings;
 }
 
+std::string launched_command(const LaunchFlags& flags) {
+  const std::string words = shell_words(launched_words());
+  if (flags.is_native) return "--no-python " + words;
+  return flags.is_module ? "-m " + words : words;
+}
+
+// Returns how to continue from this machine's mirror.
+std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options, int ranks, bool is_first) {
+  const std::string restore = "tacit restore " + shell_words(options.share);
+  if (is_first) return "If a save has been interrupted, return to it with:\n  " + restore;
+  --options.machines;
+  options.min_machines = std::min(options.min_machines, options.machines);
+  std::vector<std::string> words = {"--nproc-per-node", std::to_string(ranks)};
+  const auto defaults = tcp::JobOptions().flags();
+  for (const auto& [flag, values] : options.flags()) {
+    if (values == defaults.at(flag) && flag != "--nnodes") continue;
+    for (const std::string& value : values) words.insert(words.end(), {flag, value});
+  }
+  return fmt::format("If the first machine is lost, start a new job here:\n  {} && tacit launch {} {}",
+                     restore, shell_words(words), launched_command(flags));
+}
+
 // Prints a command without the secret in its arguments, which all local users could read.
 void print_invitation(const LaunchFlags& flags, const tcp::GatewaySettings& gateway) {
   const bool is_arranged = flags.position && !flags.master_address.empty();  // by a script or a scheduler
   if (gateway.options->machines == 1 || (is_arranged && gateway.invitation.secret.empty())) return;
-  const char* const mode = flags.is_native ? "--no-python " : flags.is_module ? "-m " : "";
   fmt::print(stderr,
-             "tacit: the job needs {0} machines. On each other one, run:\n  {1}={2} tacit launch {3}{4}\n"
+             "tacit: the job needs {0} machines. On each other one, run:\n  {1}={2} tacit launch {3}\n"
              "Or pass --join {2} as an option, which other users can see for a moment.\n",
-             gateway.options->machines, invitation_variable, shell_quote(gateway.invitation.text()), mode,
-             shell_words(launched_words()));
+             gateway.options->machines, invitation_variable, shell_quote(gateway.invitation.text()),
+             launched_command(flags));
 }
 
 // Opens /dev/null for each closed standard stream. Otherwise a pipe could reuse the descriptor and receive
@@ -242,13 +246,15 @@ int launch_job(const LaunchFlags& flags) {
   if (place.options) print_invitation(flags, place);
   const tcp::JobOptions options =
       *gateway->await([](const auto& state) { return state.options.has_value(); }).options;
-  check_agreement(flags, options);
+  job_options(flags).check_agreement(options,
+                                     [&](const std::string& flag) { return flags.has(flag.c_str()); });
   if (settings.respawns > 0 && options.min_ranks == 0)
     fail(
         "launch: --respawn has no effect, because any failure stops this job; set --min-ranks, or use "
         "--max-restarts");
   settings.ranks = count_ranks((flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine);
   settings.first = place.invitation;
+  settings.recovery_hint = recovery_hint(flags, options, settings.ranks, place.options.has_value());
   return launch::launch(settings, *gateway, place.name);
 }
 
@@ -310,8 +316,16 @@ void add_script_flags(CLI::App& app, LaunchFlags& flags) {
   add("--steps-per-epoch", options.steps_per_epoch, "Optimizer steps per epoch, if the method needs them")
       ->check(at_least(1));
   add("--share", options.share,
-      "Copy this file or directory from the first machine before each start; repeatable")
+      "Copy this file or directory from the first machine before each start, and mirror it after each save; "
+      "repeatable")
       ->allow_extra_args(false);
+  add("--min-nodes", options.min_machines,
+      "Continue without lost machines while this many remain, including the first (default: all)")
+      ->check(at_least(1));
+  add("--heartbeat-timeout", options.heartbeat_timeout_s,
+      "Seconds after which a silent machine counts as lost")
+      ->check(above_zero())
+      ->capture_default_str();
   add("--state-location", flags.state_location,
       "Where this machine keeps the state of `auto` (default: on the device if it fits)")
       ->check(CLI::IsMember({"device", "host"}));

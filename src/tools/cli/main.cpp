@@ -81,10 +81,10 @@ int run_program(int argc, char** argv) {
   program.allow_extras();
   program.require_subcommand(0, 1);  // later command names are plain arguments
   program.parse_complete_callback([&program] { reject_extra_args(program); });
-  for (const auto add :
-       {add_run_command, add_compare_command, add_list_command, add_topology_command, add_doctor_command,
-        add_reproduce_command, add_bench_command, add_launch_command, add_trial_command, add_evaluate_command,
-        add_export_command, add_report_command, add_watch_command, add_plan_command, add_help_command})
+  for (const auto add : {add_run_command, add_compare_command, add_list_command, add_topology_command,
+                         add_doctor_command, add_reproduce_command, add_bench_command, add_launch_command,
+                         add_restore_command, add_trial_command, add_evaluate_command, add_export_command,
+                         add_report_command, add_watch_command, add_plan_command, add_help_command})
     add(program);
   delegate_trial(argc, argv);
   try {

@@ -23,12 +23,14 @@ class Launcher {
       } catch (const Error& error) {
         if (!failure) throw;
         output_.log(error.what());
+        offer_recovery();
         return finish(failure->code);
       }
       if (stop_signal_ != 0) return finish(128 + stop_signal_);
       failure = run_ranks(*roster);
       if (handle_signals(nullptr)) return finish(failure ? failure->code : 128 + stop_signal_);
       if (!failure) return finish(0);
+      offer_recovery();
       const int max_restarts = roster->options.max_restarts;
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
       const int spent = std::min(restarts, roster->machine(0).restarts);
@@ -52,10 +54,18 @@ class Launcher {
         .roster;
   }
 
+  // Follows any failure, because the launcher may notice the loss of the first machine only after minutes.
+  void offer_recovery() {
+    const std::string checkpoint = gateway_.poll().checkpoint;
+    if (checkpoint.empty() || std::exchange(offered_checkpoint_, checkpoint) == checkpoint) return;
+    output_.log(fmt::format("the mirror has the checkpoint of {}. {}", checkpoint, settings_.recovery_hint));
+  }
+
   // Returns the failure, if there is one.
   std::optional<Ranks::Failure> run_ranks(const tcp::Roster& roster) {
     Ranks ranks(settings_, roster, machine_variables(settings_, roster, name_), output_);
     supervise(ranks, /*is_elastic=*/roster.options.min_ranks > 0);
+    if (const std::string summary = gateway_.poll().summary; !summary.empty()) output_.log(summary);
     std::optional<Ranks::Failure> failure = ranks.failure();
     if (stop_signal_ != 0) {
       gateway_.report_end(fmt::format("machine {} ({}) has been stopped", roster.own, host_name()));
@@ -138,6 +148,7 @@ class Launcher {
   const Stream signals_ = catch_signals({SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGTSTP});
   Output output_{signals_};
   int stop_signal_ = 0;
+  std::string offered_checkpoint_;
 };
 
 }  // namespace

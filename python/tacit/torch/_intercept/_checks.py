@@ -77,7 +77,7 @@ class StartChecks:
     def warn_of_loads(self) -> None:
         """Warn after a copy of the weights. Loading on rank 0 alone is valid for a new run."""
         network = self._collectives.network
-        if self.has_loaded and network.rank == network.sites[network.site][0]:
+        if self.has_loaded and network.is_first_of_site:
             warn(
                 "the weights that this site has loaded differ from another site's, so tacit has "
                 "copied rank 0's. That suits a new run, but not one that resumes. "

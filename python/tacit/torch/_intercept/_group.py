@@ -80,11 +80,11 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         return _finish(tensors, self._reduce("all_reduce", tensors, opts))
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
-        result = self._reduce(f"reduce to {opts.rootRank}", tensors, opts)
+        result = self._reduce(f"reduce to {opts.rootRank}", tensors, opts, self._root(opts))
         return _finish(tensors if self.rank() == opts.rootRank else [], result)
 
     def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
-        result = self._reduce("reduce_scatter", inputs[0], opts)
+        result = self._reduce("reduce_scatter", inputs[0], opts, required=self._ranks)
         return _finish(outputs, result[size_of(inputs[0][: self.rank()]) :])
 
     def reduce_scatter_single(self, output: Tensor, input: Tensor, opts: Any = None) -> Any:
@@ -94,12 +94,12 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         is_source = self.rank() == opts.rootRank
         own = tensors if is_source else []
         self._usage.note_distribution("broadcast", tensors[0])
-        result = self._run(f"broadcast from {opts.rootRank}", tensors, own, opts)
+        result = self._run(f"broadcast from {opts.rootRank}", tensors, own, opts, self._root(opts))
         return _finish(tensors, None if is_source else result)
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Any:
         own = inputs[0] if inputs else []
-        result = self._run(f"scatter from {opts.rootRank}", outputs, own, opts)
+        result = self._run(f"scatter from {opts.rootRank}", outputs, own, opts, self._root(opts))
         return _finish(outputs, result[self.rank() * size_of(outputs) :])
 
     def allgather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Any:
@@ -119,7 +119,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         return _finish(tensors, self._run("all_gather", tensors, inputs, opts))
 
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Any:
-        result = self._run(f"gather to {opts.rootRank}", inputs, inputs, opts)
+        result = self._run(f"gather to {opts.rootRank}", inputs, inputs, opts, self._root(opts))
         return _finish(outputs[0] if outputs else [], result)
 
     def gather_single(self, output: Tensor, input: Tensor, opts: Any) -> Any:
@@ -129,7 +129,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         """Gather all inputs, each rank's after their sizes, and keep those for this rank."""
         header = struct.Struct(f"<{self.size()}Q")
         own = as_tensor(bytearray(header.pack(*(one.nbytes for one in inputs))))
-        gathered = self._run("all_to_all", [], [own, *inputs], opts)
+        gathered = self._run("all_to_all", [], [own, *inputs], opts, required=self._ranks)
         result = bytearray()
         offset = 0
         for output in outputs:
@@ -218,7 +218,12 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             tensor.mul_((self.size() if name == "SUM" else 1) / site.size())
         return _finish(tensors, None)
 
-    def _reduce(self, operation: str, tensors: list[Tensor], opts: Any) -> Payload:
+    def _root(self, opts: Any) -> list[int]:
+        return [self._ranks[opts.rootRank]]
+
+    def _reduce(
+        self, operation: str, tensors: list[Tensor], opts: Any, required: Sequence[int] = ()
+    ) -> Payload:
         name = _reduction_of(opts)
         dtype = tensors[0].dtype
         if name is None or any(one.is_sparse or one.dtype != dtype for one in tensors):
@@ -228,7 +233,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             values = (as_tensor(part).view(dtype) for part in parts)
             return pack([functools.reduce(_REDUCTIONS[name], values)])
 
-        result = self._run(f"{operation} ({name})", tensors, tensors, opts, combine)
+        result = self._run(f"{operation} ({name})", tensors, tensors, opts, required, combine)
         if name == "AVG":
             result = pack([(as_tensor(result).view(dtype) / self.size()).to(dtype)])
         return result
@@ -239,9 +244,13 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         compared: list[Tensor],
         own: list[Tensor],
         opts: Any,
+        required: Sequence[int] = (),
         combine: Combine = concatenate,
     ) -> Payload:
-        """Run a collective, in which all ranks must have tensors like the `compared` ones."""
+        """Run a collective, in which all ranks must have tensors like the `compared` ones.
+
+        No other rank can stand in for the `required` ones.
+        """
         if compared:
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
         if _hook.site is not None:
@@ -250,7 +259,9 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
         own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0
         timeout_s = own_s if own_s > 0 else self.timeout_s
-        return self._collectives.run(operation, pack(own), combine, self._ranks, timeout_s)
+        return self._collectives.run(
+            operation, pack(own), combine, self._ranks, timeout_s, required
+        )
 
 
 class _CrossSiteGroup(CrossSiteBackend):

@@ -49,6 +49,7 @@ def install(training: Training) -> None:
     """Intercept PyTorch for the rest of the process."""
     Training.current = training
     _route_process_groups(training)
+    _repeat_object_gathers(training)
     _confine_ddp(training)
     _follow_timeouts(training)
     _refuse_exec()
@@ -209,6 +210,25 @@ def _without_debug_wrapper() -> Iterator[None]:
         yield
     finally:
         levels.set_debug_level(level)
+
+
+def _repeat_object_gathers(training: Training) -> None:
+    """They gather sizes and then bytes, which do not match if a rank is lost in between."""
+
+    def gather_objects(original: _Function, *args: Any, **kwargs: Any) -> Any:
+        while True:
+            with training.collectives.recording_generations() as generations:
+                try:
+                    result = original(*args, **kwargs)
+                except Exception:
+                    if len(generations) <= 1:
+                        raise
+            if len(generations) <= 1:
+                return result
+
+    for module in (dist, _c10d):
+        for name in ("all_gather_object", "gather_object"):
+            _wraps(module, name)(gather_objects)
 
 
 def _confine_ddp(training: Training) -> None:

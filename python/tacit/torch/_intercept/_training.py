@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from ..._errors import ConfigError, warn
+from ..._errors import ConfigError, Error, inform, warn
 from .._job._collectives import Collectives, Transfer, Usage
 from .._job._copies import copy_weights
 from .._replica import _shards
@@ -26,7 +26,7 @@ from .._sync._part import UNSEEN_BACKWARD, Part, Stage
 from .._sync._statistics import averaged_statistics
 from ._checks import StartChecks
 from ._startup import sitecustomize as children
-from ._summary import Summary
+from ._status import Status, Traffic
 from ._wrapped import WrappedModel
 
 _MAX_PARTS = 16
@@ -69,7 +69,9 @@ class Training:
         self._backward_passes = 0
         self._is_averaged = False
         self._step_begin_s = time.monotonic()
-        self._summary = Summary(collectives, self.usage)
+        self._traffic = Traffic(0, 0, "")
+        network = collectives.network
+        self._status = Status(collectives, self._read_traffic) if network.is_first_of_site else None
 
     @property
     def ranks(self) -> Ranks:
@@ -177,6 +179,9 @@ class Training:
         self._weights = self.usage.weights  # the pass may be the closure of a step
 
     def before_step(self, optimizer: Optimizer) -> None:
+        for model in self._models.values():
+            if model.features:
+                self._require_all_ranks(f"the loss over gathered features ({model.features})")
         self._weights = self.usage.weights
         wrapped = self._wrapped_parts()
         for part in self._parts_of(optimized_parameters(optimizer)):
@@ -196,8 +201,7 @@ class Training:
                 continue
             self.checks.compare_options(optimizer)  # it may replace the part's first optimizer
             has_own_gradients = part.stage != Stage.AVERAGED
-            if has_own_gradients:
-                self._check_division()
+            self._check_division(has_own_gradients)
             part.after_step(optimizer)
             if has_own_gradients:
                 self._own_steps[optimizer] = self._own_steps.get(optimizer, 0) + 1
@@ -209,7 +213,8 @@ class Training:
             self._step_begin_s = time.monotonic()
             if part is self._parts[0]:
                 self.usage.step += 1
-                self._summary.after_step()
+                if self._status:
+                    self._status.after_step(self.usage.step)
 
     def synchronizes(self, optimizer: Optimizer) -> bool:
         return bool(self._parts_of(optimized_parameters(optimizer)))
@@ -270,28 +275,48 @@ class Training:
         self.collectives.run("the end of the script")
         if self._backward_passes and not (self._parts or self.usage.step):
             raise ConfigError(f"the script has computed gradients, but {_NOT_ATTACHED}")
-        distances = [part.finish() for part in self._parts]
-        network = self.collectives.network
-        if network.rank == network.sites[network.site][0]:
-            self._summary.report(self._parts, max(distances, default=0))
+        distance = max((part.finish() for part in self._parts), default=0)
+        if self.collectives.network.is_first_of_site and not self.usage.step:
+            report = warn if self._parts else inform
+            report("no optimizer has taken a step, so the sites have not been synchronized")
         self.close()
+        if self.collectives.network.is_first_of_machine and distance:
+            inform(
+                f"the sites' final weights differ by {distance:.1%} of the distance that training "
+                "has covered"
+            )
 
     def communication(self) -> dict[str, float]:
         """Return the log's metrics of all rounds so far. Only a site's first rank knows them."""
-        network = self.collectives.network
-        if network.rank != network.sites[network.site][0]:
+        if not self.collectives.network.is_first_of_site:
             return {}
         counters = [part.progress() for part in self._parts]
         return {
             "comm/bytes": self._closed_bytes + sum(one["bytes"] for one in counters),
-            "comm/exposed_seconds": self.collectives.waited_s,
+            "comm/exposed_seconds": self.collectives.waits.total_s,
             "comm/period": counters[0]["period"] if counters else 0,
             "comm/averages": counters[0]["averages"] if counters else 0,
         }
 
     def close(self) -> None:
+        """Print the summary, and disconnect. Any rank may call this alone."""
+        status, self._status = self._status, None
+        if status:
+            status.close()
         while self._parts:
             self._remove(self._parts[-1])
+
+    def _read_traffic(self) -> Traffic:
+        """Return the last known values if the sessions have ended or failed."""
+        with contextlib.suppress(Error):
+            if self._parts:
+                parameters = (p for part in self._parts for p in part.replica.parameters.values())
+                self._traffic = Traffic(
+                    self.communication()["comm/bytes"],
+                    sum(p.numel() * p.element_size() for p in parameters),
+                    ", and ".join(dict.fromkeys(part.describe_plan() for part in self._parts)),
+                )
+        return self._traffic
 
     def _add_model(self, module: Module, model: WrappedModel) -> None:
         self._models[module] = model
@@ -382,14 +407,21 @@ class Training:
             copy_weights(self.collectives, [p for model in models for p in model.frozen])
         return is_needed
 
-    def _check_division(self) -> None:
-        """After a step with a site's own gradients, raise ConfigError if ranks have divided it."""
-        if self.usage.weights is not self._weights:
+    def _check_division(self, has_own_gradients: bool) -> None:
+        """If ranks have divided the optimizer's step, raise an error unless that is sound."""
+        if self.usage.weights is self._weights:
+            return
+        if has_own_gradients:
             raise ConfigError(
                 "the optimizer divides the parameters among the ranks of several sites "
                 f"({self.usage.weights}), so each would be trained on one site's data alone. Use "
                 "an optimizer in which each rank updates all parameters, or --method parallel"
             )
+        self._require_all_ranks(f"an optimizer that divides the parameters ({self.usage.weights})")
+
+    def _require_all_ranks(self, subject: str) -> None:
+        survivors = self.collectives.survivors
+        survivors.require(range(self.collectives.network.size), survivors.latest(), subject)
 
     def _check_weight_copy(self, part: Part) -> None:
         key = next(filter(None, self.ranks.gather(find_weight_copy(part.replica))), None)

@@ -115,7 +115,7 @@ class Channel:
         self._part_size = size
 
 
-def wait(channels: Iterable[Channel], timeout_s: float = POLL_S) -> None:
+def wait_for_bytes(channels: Iterable[Channel], timeout_s: float = POLL_S) -> None:
     """Wait until any channel can transfer bytes, and pump those that can."""
     poll = select.poll()
     active = {}

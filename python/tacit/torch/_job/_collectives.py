@@ -1,8 +1,7 @@
 """Collectives between sites, which notice when the ranks' scripts disagree."""
 
-import collections
+import contextlib
 import dataclasses
-import functools
 import itertools
 import json
 import os
@@ -10,15 +9,17 @@ import sys
 import threading
 import time
 import traceback
+import types
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 
 from ..._errors import Error, TimeoutError, inform, warn
-from ._channel import Channel, Payload, wait
+from ._channel import Channel, Payload, wait_for_bytes
 from ._network import Network
+from ._survivors import Members, Survivors
 
 Combine: TypeAlias = Callable[[list[Payload]], Payload]
 concatenate: Combine = bytearray().join
@@ -37,6 +38,59 @@ class Call(NamedTuple):
     group: int
     clock: int
     location: str
+    generation: int = 0  # of a result
+
+
+@dataclasses.dataclass
+class Waits:
+    """Seconds of waiting, by what has been awaited."""
+
+    rounds_s: float = 0
+    collectives_s: float = 0
+
+    @property
+    def total_s(self) -> float:
+        return self.rounds_s + self.collectives_s
+
+
+class _Context(NamedTuple):
+    """The circumstances of a collective's transfers."""
+
+    call: Call
+    timeout_s: float
+    members: Members | None = None  # in an attempt between sites
+
+
+class _Lane:
+    """The channels of one thread. Those between sites are new in each generation, and so empty."""
+
+    def __init__(self, network: Network, name: str) -> None:
+        self.channels: dict[int, Channel] = {}
+        self._network = network
+        self._name = name
+        self._generation = 1
+
+    def connect(self, peer: int) -> Channel:
+        if peer not in self.channels:
+            generation = self._generation if self._is_remote(peer) else 0
+            self.channels[peer] = Channel(self._network.connect(peer, f"{self._name} {generation}"))
+        return self.channels[peer]
+
+    def follow(self, members: Members) -> None:
+        if members.generation == self._generation:
+            return
+        self._generation = members.generation
+        for peer in list(filter(self._is_remote, self.channels)):
+            self.channels.pop(peer).socket.close()
+            if peer in members.ranks:
+                self.connect(peer)
+
+    def _is_remote(self, peer: int) -> bool:
+        return self._network.site_of(peer) != self._network.site
+
+
+class _Recording(threading.local):
+    generations: set[int] | None = None
 
 
 @dataclasses.dataclass(eq=False)
@@ -65,18 +119,20 @@ class Collectives:
 
     Attributes:
         network: The job's network.
+        survivors: Its members.
         clock: Counts the points at which DDP would have synchronized all ranks.
         timeout_s: The time without progress after which a wait in training fails.
-        waited_s: The time that this rank has waited for others, which rounds add to.
+        waits: The time that this rank's main thread has waited for others.
     """
 
     def __init__(self, network: Network) -> None:
         self.network = network
+        self.survivors = Survivors(network)
         self.clock = 0
         self.timeout_s = 1800.0
-        self.waited_s = 0.0
-        # A thread with its own group, as for asynchronous checkpoints, has its own order of calls.
-        self._lanes: dict[str, dict[int, Channel]] = collections.defaultdict(dict)
+        self.waits = Waits()
+        self._lanes: dict[str, _Lane] = {}
+        self._recording = _Recording()
         self.run("the start")
 
     def run(
@@ -86,26 +142,56 @@ class Collectives:
         combine: Combine = concatenate,
         ranks: Sequence[int] | None = None,
         timeout_s: float | None = None,
+        required: Sequence[int] = (),
     ) -> Payload:
         """Combine the payloads of some ranks, or all, in rank order. All receive the result.
 
         The first rank of each site combines that site's payloads, so each crosses a link once.
+        Those of the last remaining site stand in for any lost ranks that are not `required`.
         """
         network = self.network
+        begin_s = time.monotonic()
         ranks = sorted(ranks or range(network.size))
         sites = {site: list(members) for site, members in itertools.groupby(ranks, network.site_of)}
         head, *followers = sites[network.site]
-        other_heads = [members[0] for members in sites.values() if members[0] != head]
         clock = self.clock if _is_main_thread() else 0
         call = Call(operation, zlib.crc32(repr(ranks).encode()), clock, script_location())
-        exchange = functools.partial(self._exchange, call, timeout_s or self.timeout_s)
-        if network.rank != head:
-            return exchange(own, [head], [head])[head]
-        result = combine([own, *exchange(b"", [], followers).values()])
-        parts = exchange(result, other_heads, other_heads) | {head: result}
-        result = combine([parts[rank] for rank in sorted(parts)])
-        exchange(result, followers, [])
+        context = _Context(call, timeout_s or self.timeout_s)
+        if network.rank == head:
+            payloads = [
+                own,
+                *(payload for _, payload in self._exchange(context, b"", [], followers)),
+            ]
+            sizes = {members[0]: len(members) for members in sites.values()}
+
+            def attempt(members: Members) -> tuple[Call, Payload]:
+                self.survivors.require(required, members, _describe(call))
+                parts = self._exchange_parts(
+                    context._replace(members=members), payloads, combine, sizes
+                )
+                return call._replace(generation=members.generation), combine(parts)
+
+            name = f"{_lane_of(call)} {call.group}"
+            call, result = self.survivors.agree(name, list(sizes), attempt)
+            self._exchange(context._replace(call=call), result, followers, [])
+        else:
+            if network.settings.min_nodes:  # the head may wait that long for each other machine
+                context = context._replace(timeout_s=len(network.machines) * context.timeout_s)
+            [(call, result)] = self._exchange(context, own, [head], [head])
+        if self._recording.generations is not None:
+            self._recording.generations.add(call.generation)
+        if _is_main_thread():
+            self.waits.collectives_s += time.monotonic() - begin_s
         return result
+
+    @contextlib.contextmanager
+    def recording_generations(self) -> Iterator[set[int]]:
+        """Collect those of this thread's collectives. All their ranks get the same."""
+        self._recording.generations = set()
+        try:
+            yield self._recording.generations
+        finally:
+            self._recording.generations = None
 
     def gather(
         self,
@@ -120,37 +206,60 @@ class Collectives:
         return list(map(json.loads, lines.splitlines()))
 
     def check(self) -> None:
-        """Raise an error if another rank has failed, or waits in a call that this one skipped."""
-        self.network.check()
-        channels = self._lanes[_MAIN_THREAD]
-        wait(channels.values(), 0)
-        for peer, channel in channels.items():
+        """Raise an error if the job has failed, or a rank waits in a call that this one skipped."""
+        lane = self._lanes[_MAIN_THREAD]
+        lane.follow(self.survivors.latest())
+        wait_for_bytes(lane.channels.values(), 0)
+        for peer, channel in lane.channels.items():
             if channel.header is not None and Call(*channel.header).clock < self.clock:
                 raise self._mismatch(peer, Call(*channel.header), "has continued to train")
 
+    def _exchange_parts(
+        self, context: _Context, payloads: list[Payload], combine: Combine, sizes: dict[int, int]
+    ) -> list[Payload]:
+        """Return the combined payloads of each site. `sizes` has their ranks, by their heads."""
+        assert context.members is not None
+        rank = self.network.rank
+        heads = [head for head in sizes if head in context.members.ranks]
+        others = [head for head in heads if head != rank]
+        parts = {rank: combine(payloads)}
+        received = self._exchange(context, parts[rank], others, others)
+        parts.update(zip(others, (payload for _, payload in received)))
+        for lost in sorted(sizes.keys() - heads):
+            if rank == heads[-1]:
+                parts[lost] = combine(
+                    list(itertools.islice(itertools.cycle(payloads), sizes[lost]))
+                )
+                self._exchange(context, parts[lost], others, [])
+            else:
+                [(_, parts[lost])] = self._exchange(context, b"", [], heads[-1:])
+        return [parts[head] for head in sizes]
+
     def _exchange(
-        self, call: Call, timeout_s: float, payload: Payload, targets: list[int], sources: list[int]
-    ) -> dict[int, Payload]:
-        begin_s = time.monotonic()
-        name = _MAIN_THREAD if _is_main_thread() else f"group {call.group}"
+        self, context: _Context, payload: Payload, targets: list[int], sources: list[int]
+    ) -> list[tuple[Call, Payload]]:
+        """Send a payload to the targets, and return a message from each source."""
+        name = _lane_of(context.call)
+        if name not in self._lanes:
+            self._lanes[name] = _Lane(self.network, name)
         lane = self._lanes[name]
-        for peer in {*targets, *sources} - lane.keys():
-            lane[peer] = Channel(self.network.connect(peer, name))
+        if context.members is not None:
+            lane.follow(context.members)
+        channels = {peer: lane.connect(peer) for peer in targets + sources}
         for peer in targets:
-            lane[peer].post(call, payload)
-        self._complete(call, timeout_s, {peer: lane[peer] for peer in targets + sources}, sources)
-        if _is_main_thread():
-            self.waited_s += time.monotonic() - begin_s
-        return {peer: lane[peer].take()[1] for peer in sources}
+            channels[peer].post(context.call, payload)
+        self._complete(context, channels, sources)
+        messages = (channels[peer].take() for peer in sources)
+        return [(Call(*header), received) for header, received in messages]
 
     def _complete(
-        self, call: Call, timeout_s: float, channels: Mapping[int, Channel], sources: list[int]
+        self, context: _Context, channels: Mapping[int, Channel], sources: list[int]
     ) -> None:
         """Wait until all messages have been sent, and those of the sources have arrived."""
-        progress = _Progress(call, channels.values())
+        progress = _Progress(context.call, channels.values())
         while True:
             for peer in sources:
-                self._compare(call, peer, channels[peer].header)
+                self._compare(context.call, peer, channels[peer].header)
             pending = {
                 peer: channel
                 for peer, channel in channels.items()
@@ -158,21 +267,23 @@ class Collectives:
             }
             if not pending:
                 return
-            self.network.check()
+            self.survivors.check(context.members)
             idle_s = progress.update()
             for peer, channel in pending.items():
                 if channel.is_closed:
-                    self.network.raise_lost(peer)
-                if idle_s > timeout_s:
-                    raise TimeoutError(
-                        f"{self.network.name(peer)} has not reached {_describe(call)} within "
-                        f"{timeout_s:g} s, the timeout of the call or its process group"
+                    self.survivors.give_up(context.members, peer)
+                if idle_s > context.timeout_s:
+                    timeout = TimeoutError(
+                        f"{self.network.name(peer)} has not reached {_describe(context.call)} "
+                        f"within {context.timeout_s:g} s, the timeout of the call or its process "
+                        "group"
                     )
-            wait(pending.values())
+                    self.survivors.give_up(context.members, peer, timeout)
+            wait_for_bytes(pending.values())
 
     def _compare(self, own: Call, peer: int, header: list[Any] | None) -> None:
         other = own if header is None else Call(*header)
-        if other._replace(location=own.location) != own:
+        if other._replace(location=own.location, generation=own.generation) != own:
             steps = "" if other.clock == own.clock else " after another number of steps"
             raise self._mismatch(peer, other, f"has reached {_describe(own)}{steps}")
 
@@ -217,7 +328,6 @@ class Usage:
     Attributes:
         step: The optimizer steps so far.
         parameters: The number of trained parameters.
-        calls: The collectives since the first step.
         features: The latest gather of a floating-point matrix, which may hold activations.
         weights: The latest collective that may have distributed a rank's own weights.
     """
@@ -228,7 +338,6 @@ class Usage:
         self._reported: set[str] = set()
         self.step = 0
         self.parameters = 0
-        self.calls = 0
         self.features: Transfer | None = None
         self.weights: Transfer | None = None
 
@@ -242,7 +351,6 @@ class Usage:
             self.features = Transfer(operation, script_location())
 
     def count(self, operation: str, size: int) -> None:
-        self.calls += self.step > 0
         if not (self._warns and self.step):
             return
         location = script_location()
@@ -269,10 +377,10 @@ class Usage:
             )
 
 
-def script_location() -> str:
+def script_location(innermost: types.FrameType | None = None) -> str:
     """Return the innermost line of the script, or else of a library other than PyTorch."""
     fallback = ""
-    for frame, line in traceback.walk_stack(sys._getframe()):
+    for frame, line in traceback.walk_stack(innermost or sys._getframe()):
         path = frame.f_code.co_filename
         if frame.f_globals.get("__name__") == "runpy":
             break
@@ -286,6 +394,11 @@ def script_location() -> str:
 
 def _describe(call: Call) -> str:
     return f"{call.operation} at {call.location}" if call.location else call.operation
+
+
+def _lane_of(call: Call) -> str:
+    """A thread with its own group, as for asynchronous checkpoints, has its own order of calls."""
+    return _MAIN_THREAD if _is_main_thread() else f"group {call.group}"
 
 
 def _is_main_thread() -> bool:

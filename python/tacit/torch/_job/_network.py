@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NoReturn
 
 from ..._errors import PeerLostError
@@ -26,8 +26,11 @@ class Network:
         machines: The ranks of each machine.
         sites: The ranks of each site.
         site: The index of this rank's site.
+        is_first_of_site: Whether this rank communicates for its site.
+        is_first_of_machine: Whether this rank prints the messages that a machine needs once.
         restarts: The most that any machine has had.
         store_port: A local port that leads to the job's store.
+        reserved_link: The fraction of this machine's link that mirrors currently need.
         failure: The first reason to stop that this rank has learned of.
     """
 
@@ -42,7 +45,10 @@ class Network:
         self.machines = self._group_by("machine")
         self.sites = self._group_by("site")
         self.site = self.site_of(self.rank)
+        self.is_first_of_site = self.rank == self.sites[self.site][0]
+        self.is_first_of_machine = any(ranks[0] == self.rank for ranks in self.machines)
         self.restarts: int = description["restarts"]
+        self.reserved_link = 0.0
         self.failure = ""
         self.store_port, server = self.job.store()
         self._store = serve_store(self.store_port, server) if self.rank == 0 else None
@@ -71,12 +77,17 @@ class Network:
         """Return a new connection to a rank that makes the same call, without waiting for that."""
         return self.job.connect(peer, purpose)
 
-    def check(self, timeout_s: float = 0) -> None:
-        """Raise PeerLostError if another rank has failed."""
+    def check(self, timeout_s: float = 0) -> int:
+        """Return the latest generation, or raise PeerLostError if the job has failed."""
+        with self.noting_failure():
+            return self.job.check(timeout_s)
+
+    @contextlib.contextmanager
+    def noting_failure(self) -> Iterator[None]:
         try:
-            self.job.check(timeout_s)
+            yield
         except PeerLostError as error:
-            self._raise(str(error))
+            self.fail(str(error))
 
     def await_cause(self) -> None:
         """After a connection has failed, raise PeerLostError if the cause arrives soon."""
@@ -84,7 +95,12 @@ class Network:
 
     def raise_lost(self, peer: int) -> NoReturn:
         self.await_cause()
-        self._raise(f"the connection to {self.name(peer)} has been lost")
+        self.fail(f"the connection to {self.name(peer)} has been lost")
+
+    def fail(self, failure: str) -> NoReturn:
+        """Raise PeerLostError with the first reason to stop."""
+        self.failure = self.failure or failure
+        raise PeerLostError(self.failure) from None
 
     def abort(self, error: BaseException) -> None:
         """Send the other ranks the reason for which this one exits."""
@@ -101,7 +117,3 @@ class Network:
     def _group_by(self, key: str) -> list[list[int]]:
         groups = itertools.groupby(range(self.size), lambda rank: self._ranks[rank][key])
         return [list(ranks) for _, ranks in groups]
-
-    def _raise(self, failure: str) -> NoReturn:
-        self.failure = self.failure or failure
-        raise PeerLostError(self.failure) from None

@@ -11,6 +11,7 @@ class Settings(NamedTuple):
     steps: int  # 0 if unknown, like the next
     steps_per_epoch: int
     share: list[str]
+    min_nodes: int  # 0 unless the job continues without lost machines
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -29,7 +30,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--share",
         action="append",
         metavar="PATH",
-        help="copy this file or directory from the first machine before each start; repeatable",
+        help="copy this file or directory from the first machine before each start, and mirror it "
+        "after each save; repeatable",
+    )
+    add(
+        "--min-nodes",
+        type=int,
+        metavar="N",
+        help="continue without lost machines while N remain, including the first (default: all)",
+    )
+    add(
+        "--heartbeat-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="after which a silent machine counts as lost (default: 120)",
     )
     add(
         "--state-location",
@@ -42,7 +56,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def given_options(arguments: argparse.Namespace) -> dict[str, object]:
     """Return those of the flags that are on the command line, for `tacit_job_open`."""
-    values = {
-        name: getattr(arguments, name) for name in (*Settings._fields, "ranks_per_site", "mbit")
-    }
+    names = *Settings._fields, "ranks_per_site", "heartbeat_timeout", "mbit"
+    values = {name: getattr(arguments, name) for name in names}
     return {name: value for name, value in values.items() if value is not None}

@@ -3,6 +3,7 @@
 import argparse
 import atexit
 import contextlib
+import math
 import os
 import pathlib
 import secrets
@@ -17,8 +18,8 @@ from ..._errors import ConfigError, Error, PeerLostError, inform
 from .._intercept._patches import install
 from .._intercept._startup import sitecustomize as children
 from .._intercept._training import Training
+from .._job._channel import POLL_S
 from .._job._collectives import Collectives
-from .._job._copies import copy_files
 from .._job._network import Network
 from .._job._settings import add_arguments, given_options
 from ._arguments import compare_arguments
@@ -77,7 +78,7 @@ def run_in_job(
         ports = collectives.gather("the ports of the store", network.store_port)
         os.environ.update(network.environment(ports))
         differences = compare_arguments(collectives, arguments)
-        copy_files(collectives)
+        _await_shared_files(collectives)
         if len(network.sites) > 1:
             _train(collectives, run_script, differences)
             network.job.end()
@@ -94,11 +95,23 @@ def run_in_job(
             _leave(network)
 
 
+def _await_shared_files(collectives: Collectives) -> None:
+    """Wait until all machines have the first one's files, which must not change meanwhile."""
+    network = collectives.network
+    if not network.settings.share:
+        return
+    while (status := network.job.status()).is_starting:
+        network.check(POLL_S)
+    if status.error:
+        raise ConfigError(status.error)
+    collectives.run("the end of --share", timeout_s=math.inf)
+
+
 def _logging(
     network: Network, script: Script, directory: str | None
 ) -> contextlib.AbstractContextManager[object]:
     """On the first rank of a site, write its run log if the user has asked for one."""
-    if directory is None or network.rank != network.sites[network.site][0]:
+    if directory is None or not network.is_first_of_site:
         return contextlib.nullcontext()
     method = network.settings.method if len(network.sites) > 1 else "parallel"
     run = describe_run(method, script, len(network.sites)) | {"steps": network.settings.steps}
@@ -134,7 +147,7 @@ def _train(
 
 
 def _introduce(network: Network) -> None:
-    if network.rank != network.sites[network.site][0]:
+    if not network.is_first_of_site:
         return
     if len(network.sites) == 1:
         inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")

@@ -18,6 +18,7 @@ from ._script import Script
 
 _RECORDS_PER_DOUBLING = 16  # of the steps, whose total is unknown
 _MAX_INTERVAL = 256  # steps
+_MAX_INTERVAL_S = 30  # for a live page
 
 
 def describe_run(method: str, script: Script, nodes: int) -> dict[str, object]:
@@ -58,6 +59,7 @@ class Recorder:
         self._latest: dict[str, float] = {}  # the record of the latest step
         self._period = 0.0  # in the last written record
         self._origin_s = 0.0
+        self._written_s = 0.0  # the time in the last record with a loss
         self._has_warned = False
 
     def __enter__(self) -> "Recorder":
@@ -114,7 +116,9 @@ class Recorder:
         metrics = {}
         step = int(self._latest["step"])
         interval = 1 << max(0, (step // _RECORDS_PER_DOUBLING).bit_length() - 1)
-        if is_last or step % min(interval, _MAX_INTERVAL) == 0:
+        is_late = self._latest["time_s"] > self._written_s + _MAX_INTERVAL_S
+        if is_last or is_late or step % min(interval, _MAX_INTERVAL) == 0:
+            self._written_s = self._latest["time_s"]
             losses = list(filter(math.isfinite, torch.stack(self._losses).tolist()))
             metrics["train/loss"] = sum(losses) / len(losses) if losses else math.nan
             self._losses = []

@@ -36,8 +36,7 @@ class Buffers:
         self._steps = 0
         self._posted: list[int] | None = None  # the checksums in the last report
         self._next = 0  # the index of the buffer whose turn it is
-        is_leader = network.rank == network.sites[network.site][0]
-        self._reports = Reports(collectives, "buffers") if is_leader else None
+        self._reports = Reports(collectives, "buffers") if network.is_first_of_site else None
         copy_weights(collectives, self._tensors())  # the script may have calibrated them
 
     def after_step(self) -> None:

@@ -9,7 +9,7 @@ import torch
 
 from ..._errors import ConfigError, Error, warn
 from .._job._collectives import Collectives
-from .._job._payloads import pack, unpack
+from .._job._payloads import as_tensor, pack, unpack
 from .._replica import _shards
 from .._replica._replica import Replica
 from ._reports import INTERVAL, Reports
@@ -156,9 +156,13 @@ def compare_final_weights(collectives: Collectives, samples: Sequence[torch.Tens
     Raise ConfigError if all sites have continued to train apart, in steps that tacit has not seen.
     """
     network = collectives.network
-    own = [one.float() for one in samples] if network.rank == network.sites[network.site][0] else []
-    payload = bytearray(collectives.run("the comparison of the final weights", pack(own)))
-    by_site = torch.frombuffer(payload, dtype=torch.float32).view(len(network.sites), 3, -1)
+    own = [torch.tensor([len(samples[0])], dtype=torch.float32, device="cpu")]
+    own += [one.float() for one in samples]
+    sent = pack(own if network.is_first_of_site else [])
+    payload = collectives.run("the comparison of the final weights", sent)
+    values = as_tensor(payload).view(torch.float32)
+    count = int(values[0])  # other ranks may have other shards
+    by_site = values.view(-1, 1 + 3 * count)[:, 1:].unflatten(1, (3, count))
     initial, trained, final = by_site.double().unbind(1)
     is_rounded = (final - trained).abs() <= torch.finfo(torch.bfloat16).eps * trained.abs()
     final = torch.where(is_rounded, trained, final)  # the script may have converted the model

@@ -174,8 +174,8 @@ class Driver:
                 message += ". The limit is the timeout of DDP's process group"
             raise type(error)(message) from error.__cause__
         finally:
-            self._collectives.waited_s += max(0, self.model.idle_clock() - begin_s)
-            self._waited_s = self._collectives.waited_s
+            self._collectives.waits.rounds_s += max(0, self.model.idle_clock() - begin_s)
+            self._waited_s = self._collectives.waits.total_s
 
     def _start(self) -> None:
         network = self._collectives.network
@@ -186,9 +186,10 @@ class Driver:
     def _begin_step(self, is_valid: bool) -> StepFlag | None:
         """Return the step's flags, or None if it is over without an update."""
         # Exclude other waits for the link, or larger messages would seem to fit ever better.
-        waited_s = self._collectives.waited_s - self._waited_s
+        waited_s = self._collectives.waits.total_s - self._waited_s
         self.session._set_step_time(self._stopwatch.stop(self._unmeasured_s - waited_s))
         self._unmeasured_s = 0
+        self.session._reserve_link(self._collectives.network.reserved_link)
         self.session._set_timeout(self._collectives.timeout_s)  # the script may have changed it
         self._is_updating = self.session.begin_step(self._replica.lr, self._loss, valid=is_valid)
         return self.session.step_flags if self._is_updating else None

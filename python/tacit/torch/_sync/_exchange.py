@@ -38,7 +38,7 @@ class Exchange:
         self._state = model.state
         self._collectives = collectives
         self._thread = threading.current_thread()
-        self._watch = _Watch(replica, sampler, network.rank == network.sites[network.site][0])
+        self._watch = _Watch(replica, sampler, network.is_first_of_site)
         self._versions = model.versions()  # after the last step; empty once the script evaluates
         self._is_in_step = True  # a forward pass in training has followed the last step
         self._reductions = 0  # backward passes since then whose gradients the site has averaged

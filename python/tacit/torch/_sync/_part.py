@@ -199,13 +199,20 @@ class Part:
             self._comparison.warn_if_far()
 
     def describe_plan(self) -> str:
-        """On the first rank of a site, return the latest choice of `auto`, if any."""
-        plan = self._driver.session.stats().get("plan")
-        if not plan:
-            return ""
-        if not plan["bits"]:
-            return "averaged gradients"
-        return f"{plan['bits']:.2g} bits per parameter with a period of {plan['period']}"
+        """On the first rank of a site, return what the method currently does."""
+        name = self._collectives.network.settings.method.partition("(")[0]
+        plan = self._driver.session.stats().get("plan", {})
+        period = plan.get("period") or self.progress()["period"]
+        interval = "in every step" if period <= 1 else f"every {period:,.0f} steps"
+        if plan.get("bits"):
+            return f"{name} sends {plan['bits']:.2g} bits per parameter {interval}"
+        if plan or (
+            MethodFlag.EQUAL_WEIGHTS in self.method and MethodFlag.GRADIENTS in self.method
+        ):
+            return f"{name} averages gradients in every step"
+        return (
+            f"{name} averages the sites {interval}" if period else f"{name} has no global average"
+        )
 
     def progress(self) -> dict[str, float]:
         """On the first rank of a site, return the session's counters."""

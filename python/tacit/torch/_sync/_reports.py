@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from ..._errors import TimeoutError
-from .._job._channel import Channel, Payload, wait
+from .._job._channel import Channel, Payload, wait_for_bytes
 from .._job._collectives import Collectives
+from .._job._survivors import Members
 
 INTERVAL = 13  # steps; a prime, so that reports fall on all phases of a period
 
@@ -17,6 +18,7 @@ class Reports:
     def __init__(self, collectives: Collectives, purpose: str) -> None:
         network = collectives.network
         self._collectives = collectives
+        self._purpose = purpose
         self._channels = {
             ranks[0]: Channel(network.connect(ranks[0], purpose))
             for ranks in network.sites
@@ -29,28 +31,43 @@ class Reports:
 
     def pump(self) -> None:
         """Continue to transfer reports that exceed the sockets' buffers."""
-        wait(self._channels.values(), 0)
+        wait_for_bytes(self._channels.values(), 0)
 
     def receive(self) -> dict[int, tuple[list[Any], bytearray]]:
-        """Return the other sites' reports, by rank."""
-        return {peer: self._receive(peer) for peer in self._channels}
+        """Return the reports of the other sites that remain, by rank. All have the same ones."""
+        leaders = [ranks[0] for ranks in self._collectives.network.sites]
+        begin_s = time.monotonic()
+        members = self._collectives.survivors.agree(
+            self._purpose, leaders, self._await_reports, self._poll
+        )
+        self._collectives.waits.rounds_s += time.monotonic() - begin_s
+        for lost in self._channels.keys() - members.ranks:
+            self._channels.pop(lost).socket.close()
+        return {peer: channel.take() for peer, channel in self._channels.items()}
 
     def close(self) -> None:
         for channel in self._channels.values():
             channel.socket.close()
 
-    def _receive(self, peer: int) -> tuple[list[Any], bytearray]:
-        channel = self._channels[peer]
-        network = self._collectives.network
-        deadline_s = time.monotonic() + self._collectives.timeout_s
-        while not channel.has_message:
-            if channel.is_closed:
-                network.raise_lost(peer)
-            if time.monotonic() > deadline_s:
-                raise TimeoutError(
-                    f"{network.name(peer)} has not continued to train within "
-                    f"{self._collectives.timeout_s:g} s, the timeout of DDP's process group"
-                )
-            self._collectives.check()
-            wait(self._channels.values())
-        return channel.take()
+    def _await_reports(self, members: Members) -> Members:
+        survivors = self._collectives.survivors
+        timeout_s = self._collectives.timeout_s
+        deadline_s = time.monotonic() + timeout_s
+        for peer, channel in self._channels.items():
+            while peer in members.ranks and not channel.has_message:
+                if channel.is_closed:
+                    survivors.give_up(members, peer)
+                if time.monotonic() > deadline_s:
+                    timeout = TimeoutError(
+                        f"{self._collectives.network.name(peer)} has not continued to train within "
+                        f"{timeout_s:g} s, the timeout of DDP's process group"
+                    )
+                    survivors.give_up(members, peer, timeout)
+                survivors.check(members)
+                self._collectives.check()
+                wait_for_bytes(self._channels.values())
+        return members
+
+    def _poll(self) -> None:
+        self._collectives.check()
+        self.pump()

@@ -110,6 +110,7 @@ class AutoState final : public ScheduleState {
     link_.s_per_byte = estimate_.s_per_byte();
     link_.step_s = std::min(step_s_.min(), max_step_growth * link_.step_s);
     link_.codec_s = codec_s_.min();
+    link_.reserved = times.reserved;
     link_.overlaps = times.overlaps && !is_blocking_;
     separate_overhead(times.jitter_s);
     // revise() would ignore a small step of the link's estimate as noise.

@@ -87,8 +87,7 @@ double RoundPlanner::codec_cost(const MessagePlan& message) const {
 }
 
 double RoundPlanner::pause_s(const MessagePlan& message) const {
-  const double transfer_s =
-      (message.scatters ? 2 : 1) * link_.latency_s + sent_bytes(message) * link_.s_per_byte;
+  const double transfer_s = (message.scatters ? 2 : 1) * link_.latency_s + sent_bytes(message) * s_per_byte();
   return link_.overhead_s + codec_cost(message) * link_.codec_s + (message.overlaps ? 0 : transfer_s);
 }
 
@@ -102,7 +101,7 @@ double RoundPlanner::slowdown(const RoundPlan& plan) const {
   }
   const double period_s = static_cast<double>(plan.period) * link_.step_s;
   const double in_flight_s =
-      plan.message.overlaps ? link_.latency_s + sent_bytes(plan.message) * link_.s_per_byte : 0;
+      plan.message.overlaps ? link_.latency_s + sent_bytes(plan.message) * s_per_byte() : 0;
   return step_ratio(plan) * (std::max(period_s, in_flight_s) + pause_s(plan.message)) / period_s;
 }
 
@@ -110,7 +109,7 @@ double RoundPlanner::slowdown(const RoundPlan& plan) const {
 long RoundPlanner::shortest_period(MessagePlan message) const {
   message.bits = smallest_bits();
   const double bytes = sent_bytes(message);
-  const double in_flight_s = message.overlaps ? link_.latency_s + bytes * link_.s_per_byte : 0;
+  const double in_flight_s = message.overlaps ? link_.latency_s + bytes * s_per_byte() : 0;
   const double steps = std::max({in_flight_s / utilization, bytes / limits_.max_bytes_per_s}) / link_.step_s;
   return static_cast<long>(
       std::min(std::max(1.0, std::ceil(steps)), static_cast<double>(limits_.max_period)));
@@ -119,7 +118,7 @@ long RoundPlanner::shortest_period(MessagePlan message) const {
 double RoundPlanner::fitting_bits(const RoundPlan& plan) const {
   const double period_s = static_cast<double>(plan.period) * link_.step_s;
   const double carried =
-      plan.message.overlaps ? (utilization * period_s - link_.latency_s) / link_.s_per_byte : infinity;
+      plan.message.overlaps ? (utilization * period_s - link_.latency_s) / s_per_byte() : infinity;
   const double bytes = std::min(carried, period_s * limits_.max_bytes_per_s);
   return 8 * (bytes / (limits_.nodes - 1) - limits_.fixed_bytes) / elements_per_peer(plan.message);
 }

@@ -52,6 +52,7 @@ class RoundPlanner {
   [[nodiscard]] double codec_cost(const MessagePlan& message) const;
 
  private:
+  [[nodiscard]] double s_per_byte() const { return link_.s_per_byte / (1 - link_.reserved); }
   [[nodiscard]] StepModel step_model(const RoundPlan& plan) const;
   [[nodiscard]] double elements_per_peer(const MessagePlan& message) const;
   [[nodiscard]] double sent_bytes(const MessagePlan& message) const;

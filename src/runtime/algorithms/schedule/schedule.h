@@ -39,6 +39,7 @@ struct LinkStats {
   bool is_first_step = false;   // `step_s` may include start-up work such as compilation
   double overhead_s = 0;        // the part of a round's time that is independent of the model's size
   double gradient_buckets = 1;  // all but the last can be sent during the backward pass
+  double reserved = 0;          // the fraction of the link that other traffic needs
 };
 
 // The timing of the previous average.
@@ -50,6 +51,7 @@ struct RoundTimes {
   double step_s = 0, codec_s = 0;  // of the slowest node
   bool overlaps = false;
   double jitter_s = 0;  // the operating system may add this much to a time
+  double reserved = 0;  // see LinkStats
 };
 
 // How compressed messages are averaged. See SparseAllReduce.

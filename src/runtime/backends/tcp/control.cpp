@@ -219,6 +219,10 @@ class Client final : public ControlEndpoint {
     channel_.reset();
   }
 
+  void vote(const Vote& vote) override {
+    if (channel_) channel_->send(MessageType::vote, pack(vote));
+  }
+
  private:
   void contribute(const RoundMessage& part, const Combiner& /*combine*/) override {
     if (disconnected_ && survives_coordinator()) return;  // the next coordinator resolves the round
@@ -274,6 +278,7 @@ class Client final : public ControlEndpoint {
         return;
       case MessageType::result: return end_round(unpack<RoundMessage>(text));
       case MessageType::members: return on_generation(unpack<Generation>(text));
+      case MessageType::commit: return members_.commit(unpack<std::uint64_t>(text));
       case MessageType::failed: {
         const auto failure = unpack<FailureReport>(text);
         members_.fail(failure.message, failure.kind);
@@ -290,6 +295,7 @@ class Client final : public ControlEndpoint {
         if (in_round_) fail_coordinator_left();
         return finish_if_drained();
       case MessageType::launcher:
+      case MessageType::vote:
       case MessageType::contribution: break;
     }
     tacit::fail("the coordinator sent a message type reserved for other ranks");

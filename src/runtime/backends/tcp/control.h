@@ -11,6 +11,7 @@
 
 #include "backends/tcp/connect.h"
 #include "backends/tcp/membership.h"
+#include "backends/tcp/roster.h"
 
 namespace tacit::tcp {
 
@@ -20,6 +21,8 @@ struct FailurePolicy {
   int min_ranks = 0;                // quorum needed to continue after a failure; 0 disables fault tolerance
 
   bool describes_status = true;  // errors include what the lost ranks' engines were doing
+  // Set if a script's job continues without lost machines. It admits no rank, and keeps its coordinator.
+  std::optional<Roster> roster = {};
 };
 
 // Computes a round's result on the coordinator from the contributions in rank order. Throwing Error fails the
@@ -80,6 +83,8 @@ class ControlEndpoint {
   // Thread-safe.
   void fail(int failed_rank, const std::string& error_message, std::uint32_t epoch,
             ErrorKind kind = ErrorKind::peer_lost);
+  // Sends a vote to the coordinator; see Membership::await_outcome(). Call on the event loop thread.
+  virtual void vote(const Vote& vote) = 0;
   // Switches the round numbering to a new generation. Call on the node's thread.
   void begin_generation(std::uint32_t generation) { round_ = round_base(generation); }
   // Sends a goodbye and waits until it and all earlier messages have been received. Waits for at most the

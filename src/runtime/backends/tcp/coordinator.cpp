@@ -267,6 +267,7 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
       return members_.record_status(rank, status, 0);
     }
     case MessageType::contribution: return add_contribution(rank, unpack<RoundMessage>(text));
+    case MessageType::vote: return count_vote(rank, unpack<Vote>(text));
     case MessageType::failed: {
       const auto failure = unpack<FailureReport>(text);
       check_rank(failure.failed_rank);
@@ -277,6 +278,7 @@ void Coordinator::on_message(int rank, MessageType type, std::string_view text) 
       if (!goodbye_sent_) from.channel->send(MessageType::bye, "");
       if (is_elastic()) continue_without({rank}, members_.describe_rank(rank) + " has left");
       return finish_if_drained();
+    case MessageType::commit:
     case MessageType::digest:
     case MessageType::launcher:
     case MessageType::members:
@@ -313,15 +315,17 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
   if (earlier || (std::exchange(failure_reported_, true) && !failure.certain)) return;
   constexpr double report_delay_s = 0.5;
   report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter] {
-    continue_without(ranks_to_evict(failure.failed_rank),
+    continue_without(ranks_to_evict(failure.failed_rank, reporter),
                      fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
                                  failure.message, members_.describe_rank(reporter)),
                      last_status_suffix({failure.failed_rank}));
   });
 }
 
-std::vector<int> Coordinator::ranks_to_evict(int suspect) {
+std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
   constexpr double window_s = 60;  // outlasts a failed dial
+  const bool is_essential = policy_.roster && policy_.roster->survivors({members_.rank()}, {suspect}).empty();
+  if (is_essential) return {reporter};
   RankState& peer = state(suspect);
   peer.reports =
       loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
@@ -353,6 +357,7 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
                                    const std::string& details, ErrorKind kind) {
   // After its goodbye, this coordinator leaves the decision to its successor.
   if (members_.failure() || (goodbye_sent_ && is_elastic())) return;
+  if (policy_.roster && completed_ > 0) return shrink(lost, reason, kind);
   if (!is_elastic()) return fail_job(reason + details, kind);
   if (is_recovering()) {
     for (const int rank : lost) drop(rank);
@@ -370,11 +375,48 @@ void Coordinator::continue_without(const std::vector<int>& lost, const std::stri
     for (const int rank : lost) drop(rank);
     return take_over(reason + details, loop_.now());
   }
-  for (const int rank : lost) {
+  evict(lost, reason);
+  start_generation(next);
+}
+
+// A script's ranks cannot train without the rest of their site, and its launcher ends the rest of their
+// machine.
+void Coordinator::shrink(const std::vector<int>& lost, const std::string& reason, ErrorKind kind) {
+  const Roster& roster = *policy_.roster;
+  const std::vector<int> survivors = roster.survivors(succession_, lost);
+  if (!contains(survivors, members_.rank())) return fail_job(reason, kind);
+  if (const int machines = roster.count_machines(survivors); machines < roster.options.min_machines) {
+    return fail_job(fmt::format("{}. That leaves {} of {} machines, but --min-nodes is {}", reason, machines,
+                                roster.machines.size(), roster.options.min_machines),
+                    kind);
+  }
+  std::vector<int> dropped = succession_;
+  std::erase_if(dropped, [&](int rank) { return contains(survivors, rank); });
+  evict(dropped, reason);
+  start_generation(next_generation(dropped, reason));
+}
+
+void Coordinator::evict(const std::vector<int>& ranks, const std::string& reason) {
+  for (const int rank : ranks) {
     state(rank).evicted = true;
     if (state(rank).channel) send_failure(rank, fmt::format("{}: {}", evicted_prefix, reason));
   }
-  start_generation(next);
+}
+
+// Each voter receives the commit before any later generation, on the same connection.
+void Coordinator::count_vote(int rank, const Vote& vote) {
+  if (vote.generation != generation_ || members_.failure()) return;
+  std::vector<int>& voters = voters_[vote.ballot];
+  voters.push_back(rank);
+  if (voters.size() < vote.voters) return;
+  for (const int voter : voters) {
+    if (voter == members_.rank()) {
+      members_.commit(vote.ballot);
+    } else {
+      state(voter).channel->send(MessageType::commit, pack(vote.ballot));
+    }
+  }
+  voters_.erase(vote.ballot);
 }
 
 void Coordinator::start_generation(const Generation& next) {
@@ -382,6 +424,7 @@ void Coordinator::start_generation(const Generation& next) {
   if (pending_result_) deliver_result(*std::exchange(pending_result_, {}));
   generation_ = next.number;
   succession_ = next.members;
+  voters_.clear();
   const std::string response = pack(members_.join_response());
   for (const RankInfo& info : next.joined) {
     RankState& joining_rank = state(info.rank);
@@ -520,8 +563,8 @@ void Coordinator::check_heartbeats() {
   }
   if (timed_out.empty()) return;
   const bool may_run_alone = is_elastic() && policy_.min_ranks == 1;
-  const bool is_isolated = !may_run_alone && others > 1 && std::ssize(silent) == others;
-  if (is_elastic() && !is_isolated) silent = timed_out;  // the others may still respond
+  const bool is_isolated = !may_run_alone && !policy_.roster && others > 1 && std::ssize(silent) == others;
+  if ((is_elastic() || policy_.roster) && !is_isolated) silent = timed_out;  // the others may still respond
   if (is_isolated) {
     continue_without({members_.rank()},
                      members_.describe_rank(members_.rank()) +

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -21,6 +22,7 @@ class Coordinator final : public ControlEndpoint {
   ~Coordinator() override;
 
   void retire(int coordinator) override;
+  void vote(const Vote& vote) override { count_vote(members_.rank(), vote); }
   // Returns whether the client is looking for a later job at this address. Call on the event loop thread.
   [[nodiscard]] bool is_for_next_job(const Hello& client) const;
   // Accepts an authenticated rank. Call on the event loop thread.
@@ -49,7 +51,7 @@ class Coordinator final : public ControlEndpoint {
 
   void await_members();
   [[nodiscard]] bool is_quorum(const std::vector<int>& ranks) const;
-  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect);
+  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect, int reporter);
   void drop(int rank);
   [[nodiscard]] std::string rejection_reason(const AuthenticatedPeer& peer) const;
   [[nodiscard]] bool is_alive(int rank) const;
@@ -69,6 +71,9 @@ class Coordinator final : public ControlEndpoint {
   [[nodiscard]] Generation next_generation(const std::vector<int>& lost, const std::string& reason) const;
   void continue_without(const std::vector<int>& lost, const std::string& reason,
                         const std::string& details = "", ErrorKind kind = ErrorKind::peer_lost);
+  void shrink(const std::vector<int>& lost, const std::string& reason, ErrorKind kind);
+  void evict(const std::vector<int>& ranks, const std::string& reason);
+  void count_vote(int rank, const Vote& vote);
   void send_failure(int rank, const std::string& message, ErrorKind kind = ErrorKind::peer_lost);
   void broadcast(MessageType type, const std::string& text);
   [[nodiscard]] std::vector<StatusReport> digest() const;
@@ -80,7 +85,8 @@ class Coordinator final : public ControlEndpoint {
   bool assembled_ = false, goodbye_sent_ = false, failure_reported_ = false, send_all_members_ = false,
        retired_ = false;
   std::uint32_t generation_ = 1;
-  std::uint64_t completed_ = 0;  // the last completed round
+  std::uint64_t completed_ = 0;                       // the last completed round
+  std::map<std::uint64_t, std::vector<int>> voters_;  // by ballot, in this generation
   std::string recovery_reason_;
   double recovery_start_s_ = 0;
   const std::function<void(std::vector<int> absent)> probe_;

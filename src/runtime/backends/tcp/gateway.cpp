@@ -9,7 +9,10 @@
 #include "backends/interface.h"
 #include "backends/tcp/registrar.h"
 #include "backends/tcp/router.h"
+#include "backends/tcp/share/share_client.h"
+#include "backends/tcp/share/share_server.h"
 #include "backends/tcp/sockets.h"
+#include "backends/tcp/traffic_meter.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -51,6 +54,8 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     loop_.run([&] {
       result = state_;
       result.has_running_machines = registrar_ && registrar_->has_running_machines();
+      result.is_invited = !registrar_ && is_connected();
+      result.checkpoint = checkpoint();
       state_.notices.clear();
     });
     return result;
@@ -63,6 +68,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       is_applying_ = true;
       state_.roster.reset();
       state_.failure.clear();
+      state_.summary.clear();
       state_.have_ranks_joined = false;
       router_.set_roster(std::nullopt);
       is_connected() ? send({LauncherMessage::Kind::apply, pack(self_)}) : connect_to_registrar();
@@ -86,6 +92,10 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   }
 
   void drain(double seconds) override {
+    loop_.run([this] {
+      share_client_.reset();
+      share_server_.reset();
+    });
     sleep_until(seconds, [this] { return router_.is_idle(); });
   }
 
@@ -188,7 +198,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   void on_message(const LauncherMessage& message) {
     using Kind = LauncherMessage::Kind;
     switch (message.kind) {
-      case Kind::options: state_.options = unpack<JobOptions>(message.text); return;
+      case Kind::options: return on_options(unpack<JobOptions>(message.text));
       case Kind::roster: return on_roster(unpack<Roster>(message.text));
       case Kind::call: return router_.on_call(message.from, message.ticket);
       case Kind::notice: return state_.notices.push_back(message.text);
@@ -205,9 +215,42 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     fail("the first machine sent a message that is reserved for the others");
   }
 
+  void on_options(const JobOptions& options) {
+    const bool is_known = state_.options && state_.options->share == options.share;
+    state_.options = options;
+    if (is_known) return;
+    share_client_.reset();
+    if (options.share.empty() || options.machines == 1) return;
+    const auto notify = [this](const std::string& text) { loop_.post([this, text] { notify_once(text); }); };
+    if (registrar_) {
+      share_server_.emplace(options.share, notify);
+    } else {
+      share_client_.emplace(
+          options.share, [this] { return connect_to_share_server(); }, notify);
+    }
+  }
+
+  [[nodiscard]] std::string checkpoint() const {
+    if (share_client_) return share_client_->state().checkpoint;
+    return share_server_ ? share_server_->checkpoint() : "";
+  }
+
+  // Thread-safe.
+  int connect_to_share_server() {
+    const auto [inner, outer] = make_socket_pair();
+    loop_.post([this, socket = inner] {
+      const Target first{first_address_, settings_.invitation.port, -1, handshake_s, handshake_s};
+      dial(first, ConnectionKind::share, [this, socket](DialResult result) {
+        result.stream ? router_.splice(std::move(result.stream), socket, 0) : void(close(socket));
+      });
+    });
+    return outer;
+  }
+
   void on_roster(const Roster& roster) {
     if (roster.own < 0 || roster.own >= std::ssize(roster.machines)) fail("the roster lacks this machine");
     is_applying_ = false;
+    if (!state_.roster && share_client_) share_client_->begin_start();
     if (!state_.roster) state_.roster = roster;
     router_.set_roster(roster);
   }
@@ -219,10 +262,16 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   void dial(const Target& target, ConnectionKind purpose, std::function<void(DialResult)> done) {
     Hello local = hello();
     local.purpose = purpose;
-    dialer_.dial(target, local, [done = std::move(done)](DialResult result) {
-      if (result.stream) configure_gateway_socket(result.stream->socket());
+    dialer_.dial(target, local, [this, done = std::move(done)](DialResult result) {
+      if (result.stream) result.stream = adopt(std::move(result.stream));
       done(std::move(result));
     });
+  }
+
+  // Prepares a connection to another gateway.
+  std::unique_ptr<Stream> adopt(std::unique_ptr<Stream> stream) {
+    configure_gateway_socket(stream->socket());
+    return traffic_.watch(std::move(stream));
   }
 
   // Router::Network.
@@ -250,7 +299,29 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
         low, high, settings_.invitation.port));
   }
 
-  void on_joined() override { state_.have_ranks_joined = true; }
+  void on_joined() override {
+    state_.have_ranks_joined = true;
+    if (registrar_) registrar_->on_ranks_joined();
+  }
+
+  MachineStatus status(const std::optional<Progress>& progress) override {
+    MachineStatus status;
+    status.sent_bytes = traffic_.sent_bytes();
+    status.checkpoint = checkpoint();
+    if (progress)
+      state_.summary.assign(progress->summary.begin(), std::ranges::find(progress->summary, '\0'));
+    if (share_client_) {
+      const ShareClient::State state = share_client_->state();
+      status.is_starting = state.is_starting;
+      status.error = state.error;
+    }
+    if (share_server_) {
+      const bool has_just_saved = progress && !state_.summary.empty() && share_server_->on_step();
+      status.is_sending = share_server_->is_sending();
+      status.must_restart = has_just_saved && registrar_->can_replace(progress->lost_machines);
+    }
+    return status;
+  }
 
   // AcceptPolicy.
 
@@ -263,14 +334,20 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
 
   bool accepts(const Hello& client) override {
     return client.purpose == ConnectionKind::forward ||
-           (client.purpose == ConnectionKind::launcher && registrar_);
+           (client.purpose == ConnectionKind::launcher && registrar_) ||
+           (client.purpose == ConnectionKind::share && share_server_);
   }
 
   void on_connected(AuthenticatedPeer peer) override {
-    configure_gateway_socket(peer.stream->socket());
+    peer.stream = adopt(std::move(peer.stream));
     if (peer.hello.purpose == ConnectionKind::forward) return router_.serve_machine(std::move(peer.stream));
     limit_retransmissions(peer.stream->socket());
-    registrar_->accept(std::move(peer.stream), peer.address);
+    if (peer.hello.purpose == ConnectionKind::launcher)
+      return registrar_->accept(std::move(peer.stream), peer.address);
+    if (!share_server_) return;
+    const auto [inner, outer] = make_socket_pair();
+    router_.splice(std::move(peer.stream), inner, settings_.options->mbit);
+    share_server_->serve(outer);
   }
 
   const GatewaySettings settings_;
@@ -287,6 +364,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   Listener listener_{
       loop_, {.secret = secret_, .tls = tls_.get(), .max_pending = 1024, .deadline_s = handshake_s}, *this};
   Dialer dialer_{loop_, secret_, tls_.get()};
+  TrafficMeter traffic_;
   Router router_{loop_, *this};
   std::optional<Acceptor> ranks_;
   std::optional<Registrar> registrar_;     // on the first machine
@@ -298,15 +376,18 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   std::size_t attempts_ = 0;  // since the last connection to the registrar
   double dialing_since_s_ = 0;
   Timer retry_timer_;
+  std::optional<ShareServer> share_server_;  // on the first machine
+  std::optional<ShareClient> share_client_;  // on the others
 };
 
 }  // namespace
 
 Gateway::State Gateway::await(const std::function<bool(const State&)>& is_ready) {
   constexpr double timeout_s = 3600;
-  const double until_s = monotonic_seconds() + timeout_s;
+  double until_s = monotonic_seconds() + timeout_s;
   for (;;) {
     State state = poll();
+    if (state.is_invited) until_s = monotonic_seconds() + timeout_s;
     for (const std::string& notice : state.notices) fmt::print(stderr, "tacit: {}\n", notice);
     if (state.stop) fail<ErrorKind::peer_lost>("{}", state.stop->empty() ? "the job has ended" : *state.stop);
     if (is_ready(state)) return state;

@@ -30,6 +30,9 @@ class Gateway {
     std::string failure;                // of another machine, which ends that start
     std::optional<std::string> stop;    // no further start follows; the reason is empty after a success
     std::vector<std::string> notices;   // for the user, since the last call
+    std::string summary;                // of the training, unless a rank has printed it
+    std::string checkpoint;             // the time of this job's latest one in the mirror, if any
+    bool is_invited = false;            // connected to another machine's registrar
     bool have_ranks_joined = false;     // a Job, through which they learn of that failure themselves
     bool has_running_machines = false;  // on the first machine, whether others may still need it
   };
@@ -43,11 +46,11 @@ class Gateway {
   virtual void report_end(const std::string& failure) = 0;
   // On the first machine, tells the others that no further start follows, and waits briefly until they know.
   virtual void stop(const std::string& reason) = 0;
-  // Waits until no connection passes through this gateway, for at most `seconds`.
+  // Stops mirroring, and waits until no connection passes through this gateway, for at most `seconds`.
   virtual void drain(double seconds) = 0;
 
   // Polls until `is_ready` holds, and prints the notices meanwhile. Throws Error if the job stops, or after
-  // an hour. `is_ready` may throw too.
+  // an hour, which only the first machine counts while they are connected. `is_ready` may throw too.
   State await(const std::function<bool(const State&)>& is_ready);
 };
 

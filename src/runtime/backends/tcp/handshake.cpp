@@ -138,7 +138,7 @@ Rejection ServerHandshake::on_hello(ByteSpan received, const Hello& local) {
   std::copy(received.begin(), received.end(), hello_.begin());
   static_cast<HelloHeader&>(peer_) = load_value<HelloHeader>(received, 0);
   if (peer_.job != local.job) return Rejection::job;
-  if (peer_.purpose > ConnectionKind::forward) return Rejection::garbage;
+  if (peer_.purpose > ConnectionKind::share) return Rejection::garbage;
   local_ = local;
   store_with_nonce(local, response_);
   sign("answerer", std::span(response_).subspan(hello_bytes));

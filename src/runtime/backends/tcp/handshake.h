@@ -13,7 +13,7 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol_version = 33;
+inline constexpr std::uint32_t protocol_version = 34;
 inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;
@@ -33,6 +33,7 @@ enum class ConnectionKind : std::uint16_t {
   store,     // to the store on rank 0; see StorePort
   launcher,  // from a machine's gateway to the first machine's Registrar
   forward,   // between two gateways; a Route follows
+  share,     // from a machine's ShareClient to the first machine's ShareServer
 };
 
 enum class Rejection : std::uint32_t {

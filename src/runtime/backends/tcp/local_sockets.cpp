@@ -34,32 +34,41 @@ int open_local_socket(const std::string& name, int (*attach)(int, const sockaddr
   return -1;
 }
 
-}  // namespace
-
-std::optional<LocalNetwork> LocalNetwork::find(const std::string& gateway, int rank) {
+// Returns a gateway's answer, which is empty if there is none.
+std::string ask(const std::string& gateway, const LocalRequest& request,
+                const std::optional<Progress>& progress = {}) {
   const int socket = connect_locally(gateway);
-  if (socket < 0) return std::nullopt;
+  if (socket < 0) return "";
   const ScopeExit closing([socket] { close(socket); });
   fcntl(socket, F_SETFL, 0);
-  const LocalRequest request;
-  if (send(socket, &request, sizeof request, MSG_NOSIGNAL) != sizeof request) return std::nullopt;
+  if (send(socket, &request, sizeof request, MSG_NOSIGNAL) != sizeof request) return "";
+  if (progress && send(socket, &*progress, sizeof *progress, MSG_NOSIGNAL) != sizeof *progress) return "";
   std::string text;
   for (std::array<char, 4096> piece{};;) {
     const ssize_t size = recv(socket, piece.data(), piece.size(), 0);
     if (size < 0 && errno == EINTR) continue;
-    if (size <= 0) break;
+    if (size <= 0) return text;
     text.append(piece.data(), static_cast<std::size_t>(size));
   }
+}
+
+}  // namespace
+
+std::optional<LocalNetwork> LocalNetwork::find(const std::string& gateway, int rank) {
+  const std::string text = ask(gateway, {.machine = LocalRequest::get_roster});
   if (text.empty()) return std::nullopt;
   return LocalNetwork{gateway, unpack<Roster>(text), rank};
 }
 
+MachineStatus LocalNetwork::status(const std::optional<Progress>& progress) const {
+  const std::string text =
+      ask(gateway, {.machine = progress ? LocalRequest::has_progress : LocalRequest::get_status}, progress);
+  if (text.empty()) fail<ErrorKind::peer_lost>("this machine's launcher has exited");
+  return unpack<MachineStatus>(text);
+}
+
 void LocalNetwork::report_joined() const {
-  const int socket = connect_locally(gateway);
-  if (socket < 0) return;
-  const LocalRequest request{.machine = LocalRequest::has_joined};
-  send(socket, &request, sizeof request, MSG_NOSIGNAL);
-  close(socket);
+  ask(gateway, {.machine = LocalRequest::has_joined});
 }
 
 std::string machine_address(int machine) {

@@ -14,6 +14,24 @@
 
 namespace tacit::tcp {
 
+// What a gateway knows about its machine. See tacit_job_status.
+struct MachineStatus {
+  double sent_bytes = 0;
+  bool is_starting = false;
+  std::string error;
+  std::string checkpoint;
+  bool is_sending = false;
+  bool must_restart = false;
+
+  auto fields() { return std::tie(sent_bytes, is_starting, error, checkpoint, is_sending, must_restart); }
+};
+
+// What the first rank of a machine reports about its training. Its memory layout is the wire format.
+struct Progress {
+  std::int32_t lost_machines = 0;
+  std::array<char, 1020> summary{};  // ends with a zero; empty once the rank has printed it
+};
+
 // A rank's view of its machine's Gateway. Such a rank opens no TCP port: its address is that of its machine,
 // and each of its ports is a local socket.
 struct LocalNetwork {
@@ -25,11 +43,14 @@ struct LocalNetwork {
   static std::optional<LocalNetwork> find(const std::string& gateway, int rank);
   // Tells the gateway that this rank learns of failures from the job, and so needs no signal.
   void report_joined() const;
+  // Returns the gateway's status, after reporting any progress. Throws Error if it has exited.
+  [[nodiscard]] MachineStatus status(const std::optional<Progress>& progress) const;
 };
 
 // What a rank sends to its gateway. Its memory layout is the wire format.
 struct LocalRequest {
-  static constexpr std::int32_t get_roster = -1, has_joined = -2;
+  static constexpr std::int32_t get_roster = -1, has_joined = -2, get_status = -3;
+  static constexpr std::int32_t has_progress = -4;  // a Progress follows
 
   std::int32_t machine = get_roster;  // to connect to, or one of the above
   std::int32_t port = 0;

@@ -165,6 +165,20 @@ void Membership::mark_started(std::uint64_t round) {
   for (Entry& item : entries_) item.status.position = {};  // it may belong to an earlier run
 }
 
+void Membership::commit(std::uint64_t ballot) {
+  update([&] { committed_.insert(ballot); });
+}
+
+Outcome Membership::await_outcome(const Vote& vote, double seconds) {
+  std::unique_lock lock(mutex_);
+  const auto is_superseded = [&] { return newest_.number != vote.generation; };
+  changed_.wait_for(lock, to_duration(seconds),
+                    [&] { return committed_.contains(vote.ballot) || failure_ || is_superseded(); });
+  if (committed_.erase(vote.ballot) > 0) return Outcome::committed;
+  if (failure_) throw Error(*failure_, ErrorKind::peer_lost);
+  return is_superseded() ? Outcome::aborted : Outcome::pending;
+}
+
 std::optional<std::string> Membership::failure() const {
   const std::lock_guard lock(mutex_);
   return failure_;

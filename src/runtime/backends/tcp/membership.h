@@ -7,6 +7,7 @@
 #include <list>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -25,6 +26,13 @@ class LeftBehind final : public Error {
 inline const std::string evicted_prefix = "this rank was evicted from the job";
 // Throws LeftBehind if `failure` describes an eviction, and Error otherwise.
 [[noreturn]] void throw_failure(const std::string& failure, ErrorKind kind);
+
+// Of a vote. All voters that remain members learn the same one.
+enum class Outcome : unsigned char {
+  pending,
+  committed,
+  aborted,  // a new generation has begun first
+};
 
 class Membership {
  public:
@@ -73,6 +81,10 @@ class Membership {
   [[nodiscard]] Generation started_generation() const;
   // Records that all members have entered the given start round.
   void mark_started(std::uint64_t round);
+  // Records the coordinator's commit of a ballot for which this rank has voted.
+  void commit(std::uint64_t ballot);
+  // Waits for the outcome of this rank's vote, and forgets it. Throws Error if the job fails first.
+  Outcome await_outcome(const Vote& vote, double seconds);
   // Sets a callback for failures and membership changes, which runs immediately if the job has already
   // failed. Passing nullptr removes it and waits for any running call.
   void on_change(std::function<void()> callback);
@@ -106,6 +118,7 @@ class Membership {
   std::optional<std::string> failure_;
   std::atomic<ErrorKind> failure_kind_{ErrorKind::peer_lost};
   Generation newest_, started_;
+  std::set<std::uint64_t> committed_;  // ballots
   std::atomic<bool> change_pending_{false};
   std::mutex callback_mutex_;
   std::function<void()> on_change_;

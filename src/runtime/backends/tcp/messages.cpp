@@ -65,6 +65,8 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::failed: return std::size_t{1} << 16;
     case MessageType::launcher:
     case MessageType::members: return std::size_t{1} << 24;
+    case MessageType::vote: return sizeof(Vote);
+    case MessageType::commit: return sizeof(Vote::ballot);
     case MessageType::bye: break;
   }
   return sizeof(int);
@@ -77,7 +79,7 @@ std::uint32_t checksum(std::span<const std::byte> header, std::string_view text)
 MessageHeader read_message_header(std::span<const std::byte> from) {
   const auto header = load_value<MessageHeader>(from, 0);
   const auto type = static_cast<std::uint32_t>(header.type);
-  if (header.type < MessageType::heartbeat || header.type > MessageType::launcher)
+  if (header.type < MessageType::heartbeat || header.type > MessageType::commit)
     fail("unknown control message type {}", type);
   if (header.length > max_message_bytes(header.type)) {
     fail("a control message of type {} is limited to {} bytes, got {}", type, max_message_bytes(header.type),

@@ -27,6 +27,8 @@ enum class MessageType : std::uint32_t {
   bye,            // the last message; may name the next coordinator
   members,        // from the coordinator: a new Generation
   launcher,       // a LauncherMessage, between a gateway and the Registrar
+  vote,           // a Vote
+  commit,         // from the coordinator: the ballot of a Vote that all its voters have sent
 };
 
 // Its memory layout is the wire format.
@@ -66,6 +68,14 @@ struct FailureReport {
   std::uint32_t epoch = 0;  // the epoch in which the failure was detected
   ErrorKind kind = ErrorKind::peer_lost;
   auto fields() { return std::tie(failed_rank, message, certain, epoch, kind); }
+};
+
+// Announces that a rank holds the result of an operation, which it uses only once that is committed.
+struct Vote {
+  std::uint64_t ballot = 0;  // identifies the operation
+  std::uint32_t generation = 0;
+  std::uint32_t voters = 0;  // their number
+  auto fields() { return std::tie(ballot, generation, voters); }
 };
 
 struct StatusReport {

@@ -31,6 +31,16 @@ void Registrar::stop(const std::string& reason) {
   for (Client& client : clients_) send(client, {LauncherMessage::Kind::stop, reason});
 }
 
+bool Registrar::can_replace(int lost_machines) const {
+  const auto applicants =
+      std::ranges::count_if(clients_, [](const Client& one) { return one.application.has_value(); });
+  return restarts_for_replacements() && lost_machines > 0 && applicants >= lost_machines;
+}
+
+bool Registrar::restarts_for_replacements() const {
+  return roster_ && !options_.share.empty() && roster_->machine(0).restarts < options_.max_restarts;
+}
+
 bool Registrar::has_running_machines() const {
   return std::ranges::any_of(clients_, [](const Client& client) { return client.index > 0; });
 }
@@ -63,12 +73,14 @@ void Registrar::on_application(Client& client, Machine machine) {
 }
 
 void Registrar::on_end(Client& client, const std::string& failure) {
-  if (std::exchange(client.index, -1) < 0) return;
+  const int index = std::exchange(client.index, -1);
+  if (index < 0) return;
   if (failure.empty()) {
     has_success_ = true;
     return reject_applicants();
   }
-  if (options_.min_ranks == 0) fail_start(failure);
+  const bool is_tolerated = options_.min_ranks > 0 || (tolerates_failures_ && index > 0);
+  if (!is_tolerated) fail_start(failure);
 }
 
 void Registrar::reject_applicants() {
@@ -115,6 +127,7 @@ void Registrar::try_to_start() {
     client->index = index++;
   }
   roster_ = std::move(roster);
+  tolerates_failures_ = false;
   send_roster(nullptr);
 }
 
@@ -132,9 +145,18 @@ void Registrar::try_to_replace(Client& client) {
     client.index = index;
     return send_roster(&client);
   }
-  send(client, {LauncherMessage::Kind::notice,
-                fmt::format("the job is running with all of its {} machines, so this one waits for a restart",
-                            options_.machines)});
+  send(client, {LauncherMessage::Kind::notice, reason_to_wait()});
+}
+
+std::string Registrar::reason_to_wait() const {
+  if (!tolerates_failures_)
+    return fmt::format("the job is running with all of its {} machines, so this one waits for a restart",
+                       options_.machines);
+  if (restarts_for_replacements())
+    return "the job is running. Once all lost machines have a replacement, it restarts with them after a "
+           "save";
+  return "the job is running, so this machine waits for a restart. To restart for a replacement, a job needs "
+         "--share, and --max-restarts with restarts left";
 }
 
 void Registrar::send_roster(const Client* replacement) {

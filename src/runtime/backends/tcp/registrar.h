@@ -17,6 +17,11 @@ class Registrar {
 
   // Serves a machine that has connected from `address`. The first machine must be the first to connect.
   void accept(std::unique_ptr<Stream> stream, const std::string& address);
+  // Notes that the ranks of this start have joined a Job, whose coordinator then decides which failures end
+  // it.
+  void on_ranks_joined() { tolerates_failures_ = options_.min_machines > 0; }
+  // Returns whether machines have been lost, and a restart could begin at once with others in their place.
+  [[nodiscard]] bool can_replace(int lost_machines) const;
   // Tells the other machines that no further start follows. `reason` is empty after a success.
   void stop(const std::string& reason);
   // Return whether any other machine still runs ranks, or is still connected.
@@ -39,6 +44,8 @@ class Registrar {
   void reject_applicants();
   void try_to_start();
   void try_to_replace(Client& client);
+  [[nodiscard]] bool restarts_for_replacements() const;
+  [[nodiscard]] std::string reason_to_wait() const;
   void send_roster(const Client* replacement);
 
   Scheduler& loop_;
@@ -46,7 +53,8 @@ class Registrar {
   std::list<Client> clients_;
   std::optional<Roster> roster_;  // until the start fails
   std::optional<std::string> stop_reason_;
-  bool has_success_ = false;  // of any machine, whose launcher then exits
+  bool tolerates_failures_ = false;  // of the other machines of a script's job
+  bool has_success_ = false;         // of any machine, whose launcher then exits
 };
 
 }  // namespace tacit::tcp

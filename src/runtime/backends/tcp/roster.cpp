@@ -1,6 +1,9 @@
 #include "backends/tcp/roster.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
+#include <set>
 
 #include "base/error.h"
 #include "base/text.h"
@@ -32,6 +35,31 @@ std::string Invitation::address() const {
                                              : fmt::format("[{}]:{}", host, port);
 }
 
+std::map<std::string, std::vector<std::string>> JobOptions::flags() const {
+  const auto text = [](const auto& value) { return std::vector{fmt::format("{}", value)}; };
+  return {{"--nnodes", text(machines)},
+          {"--ranks-per-site", text(ranks_per_site)},
+          {"--max-restarts", text(max_restarts)},
+          {"--min-ranks", text(min_ranks)},
+          {"--mbit", text(mbit)},
+          {"--method", text(method)},
+          {"--steps", text(steps)},
+          {"--steps-per-epoch", text(steps_per_epoch)},
+          {"--share", share},
+          {"--min-nodes", text(min_machines)},
+          {"--heartbeat-timeout", text(heartbeat_timeout_s)}};
+}
+
+void JobOptions::check_agreement(const JobOptions& first,
+                                 const std::function<bool(const std::string&)>& has) const {
+  const auto own = flags();
+  for (const auto& [flag, values] : first.flags()) {
+    if (has(flag) && own.at(flag) != values)
+      fail("the first machine sets {} for the whole job, and has {}", flag,
+           values.empty() ? "none" : fmt::format("{}", fmt::join(values, " and ")));
+  }
+}
+
 int Roster::first_rank(int machine) const {
   int rank = 0;
   for (int before = 0; before < machine; ++before) rank += this->machine(before).ranks;
@@ -47,6 +75,21 @@ int Roster::machine_of(int rank) const {
 
 int Roster::site_of(int rank) const {
   return options.ranks_per_site > 0 ? rank / options.ranks_per_site : machine_of(rank);
+}
+
+std::vector<int> Roster::survivors(std::vector<int> members, const std::vector<int>& lost) const {
+  std::erase_if(members, [&](int member) {
+    return std::ranges::any_of(lost, [&](int rank) {
+      return machine_of(rank) == machine_of(member) || site_of(rank) == site_of(member);
+    });
+  });
+  return members;
+}
+
+int Roster::count_machines(const std::vector<int>& ranks) const {
+  std::set<int> indices;
+  for (const int rank : ranks) indices.insert(machine_of(rank));
+  return static_cast<int>(indices.size());
 }
 
 int Roster::restarts() const {

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
+#include <map>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -34,11 +36,19 @@ struct JobOptions {
   std::string method = "auto";
   long steps = 0, steps_per_epoch = 0;  // 0 if unknown
   std::vector<std::string> share = {};
+  int min_machines = 0;              // that continue without the others; 0 means all
+  double heartbeat_timeout_s = 120;  // the longest outage that a job survives
 
   auto fields() {
     return std::tie(machines, ranks_per_machine, ranks_per_site, max_restarts, min_ranks, mbit, method, steps,
-                    steps_per_epoch, share);
+                    steps_per_epoch, share, min_machines, heartbeat_timeout_s);
   }
+
+  // Returns each flag that applies to the whole job, with its values.
+  [[nodiscard]] std::map<std::string, std::vector<std::string>> flags() const;
+  // Throws Error if a flag that this machine `has` contradicts the first machine's.
+  void check_agreement(const JobOptions& first,
+                       const std::function<bool(const std::string& flag)>& has) const;
 };
 
 // A machine that asks to take part in the next start.
@@ -71,6 +81,9 @@ struct Roster {
   [[nodiscard]] int machine_of(int rank) const;
   [[nodiscard]] int site_of(int rank) const;
   [[nodiscard]] int sites() const { return site_of(size() - 1) + 1; }
+  // Returns the `members` that share neither a machine nor a site with a lost rank.
+  [[nodiscard]] std::vector<int> survivors(std::vector<int> members, const std::vector<int>& lost) const;
+  [[nodiscard]] int count_machines(const std::vector<int>& ranks) const;
   // Returns the most restarts that any machine has had.
   [[nodiscard]] int restarts() const;
   // Throws Error unless the machines' positions and the sites fit together.

@@ -23,6 +23,9 @@ void Router::serve_rank(std::unique_ptr<Stream> stream) {
   read_header<LocalRequest>(std::move(stream), [this](std::unique_ptr<Stream> client, LocalRequest request) {
     if (!roster_ || request.machine >= std::ssize(roster_->machines)) return;
     if (request.machine == LocalRequest::has_joined) return network_.on_joined();
+    if (request.machine == LocalRequest::get_status) return send_status(std::move(client), std::nullopt);
+    if (request.machine == LocalRequest::has_progress)
+      return read_header<Progress>(std::move(client), std::bind_front(&Router::send_status, this));
     if (request.machine < 0) return send(std::move(client), pack(*roster_), [](auto) {});
     const Route route{.origin = own_id(),
                       .target = roster_->machine(request.machine).id,
@@ -41,6 +44,14 @@ void Router::serve_machine(std::unique_ptr<Stream> stream) {
       network_.on_relay(*origin, *target);
     forward(std::move(client), route, {});
   });
+}
+
+void Router::send_status(std::unique_ptr<Stream> stream, const std::optional<Progress>& progress) {
+  send(std::move(stream), pack(network_.status(progress)), [](auto) {});
+}
+
+void Router::splice(std::unique_ptr<Stream> remote, int local_socket, double mbit) {
+  forwarder_.splice(adopt_socket(loop_, local_socket), std::move(remote), {mbit * 1e6 / 8, 0});
 }
 
 // If the caller cannot be dialed either, the first machine relays the answer.

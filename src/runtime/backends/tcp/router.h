@@ -29,6 +29,8 @@ class Router {
     virtual void on_relay(const Machine& one, const Machine& other) = 0;
     // Reports that this machine's ranks have joined a Job.
     virtual void on_joined() = 0;
+    // Returns the answer to a rank, which may have reported its progress.
+    virtual MachineStatus status(const std::optional<Progress>& progress) = 0;
 
    protected:
     ~Network() = default;
@@ -41,6 +43,8 @@ class Router {
   // Serve a connection from a rank of this machine, and one from another machine.
   void serve_rank(std::unique_ptr<Stream> stream);
   void serve_machine(std::unique_ptr<Stream> stream);
+  // Carries a connection of the gateway itself. `mbit` limits what it sends, as a part of site 0.
+  void splice(std::unique_ptr<Stream> remote, int local_socket, double mbit);
   // Connects to a machine that cannot dial this one, and then serves that connection.
   void on_call(std::uint64_t caller, std::uint64_t ticket);
   // Thread-safe.
@@ -62,6 +66,7 @@ class Router {
   template <class Header>
   void read_header(std::unique_ptr<Stream> stream, std::function<void(std::unique_ptr<Stream>, Header)> then);
   void send(std::unique_ptr<Stream> stream, std::string bytes, Continuation then);
+  void send_status(std::unique_ptr<Stream> stream, const std::optional<Progress>& progress);
   void send_route(std::unique_ptr<Stream> stream, const Route& route, Continuation then);
   void forward(std::unique_ptr<Stream> client, const Route& route, RateLimit from_client);
   void reach(std::uint64_t machine, Continuation done);

@@ -131,6 +131,12 @@ double unacknowledged_s(int socket) {
   return retransmitting ? 1e-3 * state->tcpi_last_ack_recv : 0;
 }
 
+double bytes_on_the_wire(int socket) {
+  constexpr double header_bytes = 14 + 20 + 32;  // Ethernet, IPv4, and TCP with timestamps
+  const auto state = read_tcp_info(socket);
+  return state ? static_cast<double>(state->tcpi_bytes_sent) + header_bytes * state->tcpi_segs_out : 0;
+}
+
 bool all_acknowledged(int socket) {
   const auto state = read_tcp_info(socket);
   return !state || (state->tcpi_unacked == 0 && state->tcpi_notsent_bytes == 0);

@@ -34,4 +34,7 @@ void limit_retransmissions(int socket);
 double unacknowledged_s(int socket);
 // See Stream::all_acknowledged().
 bool all_acknowledged(int socket);
+// Returns the bytes that a TCP socket has sent, with the headers that an Ethernet interface would count.
+double bytes_on_the_wire(int socket);
+
 }  // namespace tacit::tcp

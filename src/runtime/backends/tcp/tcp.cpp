@@ -9,6 +9,7 @@
 #include "backends/tcp/rendezvous.h"
 #include "backends/tcp/store_port.h"
 #include "backends/tcp/tcp_transport.h"
+#include "base/bytes.h"
 #include "base/error.h"
 #include "base/system.h"
 
@@ -24,6 +25,14 @@ std::string empty_result(const std::vector<std::string>& /*parts*/) {
 Secret secret_of_ranks(const JobSettings& settings) {
   return settings.local ? Secret{sha256(settings.local->roster.key), true}
                         : secret_or_local(settings.environment);
+}
+
+FailurePolicy policy_of(const JobSettings& settings) {
+  FailurePolicy policy{settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks,
+                       settings.describes_status};
+  if (settings.local && settings.local->roster.options.min_machines > 0)
+    policy.roster = settings.local->roster;
+  return policy;
 }
 
 // Manages a process's rendezvous, connections and shutdown. Called from the node's thread. Nothing is
@@ -66,7 +75,18 @@ class TcpBackend final : public ProcessBackend,
     if (members_.fails_within(seconds)) throw Error(*members_.failure(), ErrorKind::peer_lost);
   }
   void abort(const std::string& reason) override { report_failure(Error(reason)); }
-  void end() override { control_plane_.control()->run_round(RoundKind::finish, "", empty_result); }
+  void end() override;
+  bool may_shrink() const override { return policy_of(settings_).roster.has_value(); }
+  Generation latest_generation() const override { return members_.generation(); }
+  void vote(const Vote& vote) override {
+    loop_.post([this, vote] { control_plane_.control()->vote(vote); });
+  }
+  Outcome await_outcome(const Vote& vote, double seconds) override {
+    return members_.await_outcome(vote, seconds);
+  }
+  void report(int peer, std::uint32_t generation, const std::string& reason) override {
+    control_plane_.control()->fail(peer, reason, epoch_base(generation));
+  }
 
  private:
   void dial_channel(ConnectionKind purpose, int peer, const Hash& key,
@@ -127,10 +147,7 @@ TcpBackend::TcpBackend(const JobSettings& settings)
       secret_(secret_of_ranks(settings)),
       members_(settings.identity.rank, settings.identity.size, [this] { poll(); }),
       loop_([this](const std::string& message) { fail(rank_, "I/O thread: " + message); }),
-      control_plane_(
-          loop_, members_,
-          {settings.heartbeat_timeout_s, settings.timeout_s, settings.min_ranks, settings.describes_status},
-          std::bind_front(&TcpBackend::dial_member, this)) {
+      control_plane_(loop_, members_, policy_of(settings), std::bind_front(&TcpBackend::dial_member, this)) {
   hello_.rank = static_cast<std::uint32_t>(rank_);
   hello_.size = static_cast<std::uint32_t>(size_);
   hello_.job = sha256(settings.identity.job);
@@ -431,6 +448,17 @@ void TcpBackend::join_as_job() {
   rendezvous({});
 }
 
+void TcpBackend::end() {
+  for (;;) {
+    control_plane_.control()->begin_generation(members_.take_change().number);
+    try {
+      control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
+      return;
+    } catch (const MembershipChanged&) {  // NOLINT(bugprone-empty-catch): the survivors repeat the round
+    }
+  }
+}
+
 int TcpBackend::open_channel(int peer, const std::string& name) {
   if (peer < 0 || peer >= size_ || peer == rank_)
     tacit::fail("rank {} cannot connect to rank {}", rank_, peer);
@@ -449,7 +477,8 @@ Job::Store TcpBackend::store() {
 void TcpBackend::dial_channel(ConnectionKind purpose, int peer, const Hash& key,
                               const std::function<void(std::unique_ptr<Stream>)>& done) {
   constexpr double pause_s = 0.5;
-  if (members_.failure()) return done(nullptr);
+  if (members_.failure() || std::ranges::count(members_.generation().members, peer) == 0)
+    return done(nullptr);
   Hello local = hello_;
   local.purpose = purpose;
   local.config_hash = key;
@@ -464,6 +493,11 @@ void TcpBackend::dial_channel(ConnectionKind purpose, int peer, const Hash& key,
 }
 
 }  // namespace
+
+Vote make_vote(const std::string& name, std::uint32_t generation, std::size_t voters) {
+  const Hash hash = sha256(fmt::format("{} {}", generation, name));
+  return {load_value<std::uint64_t>(hash, 0), generation, static_cast<std::uint32_t>(voters)};
+}
 
 std::unique_ptr<Job> join_job(const JobSettings& settings) {
   auto job = std::make_unique<TcpBackend>(settings);

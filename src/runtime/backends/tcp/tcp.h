@@ -8,6 +8,7 @@
 #include "backends/backend.h"
 #include "backends/identity.h"
 #include "backends/tcp/handshake.h"
+#include "backends/tcp/membership.h"
 #include "base/args.h"
 
 namespace tacit::tcp {
@@ -55,7 +56,18 @@ class Job {
   virtual void check(double seconds) = 0;
   virtual void abort(const std::string& reason) = 0;
   virtual void end() = 0;
+
+  // Returns whether the job continues without lost machines. Its ranks must then vote on each operation.
+  [[nodiscard]] virtual bool may_shrink() const = 0;
+  [[nodiscard]] virtual Generation latest_generation() const = 0;
+  virtual void vote(const Vote& vote) = 0;
+  virtual Outcome await_outcome(const Vote& vote, double seconds) = 0;
+  // Reports a peer that this rank cannot reach. A later generation follows, unless the job fails.
+  virtual void report(int peer, std::uint32_t generation, const std::string& reason) = 0;
 };
+
+// Returns the vote for the operation with this name in a generation.
+Vote make_vote(const std::string& name, std::uint32_t generation, std::size_t voters);
 
 // Collective: connects the ranks.
 std::unique_ptr<Job> join_job(const JobSettings& settings);

@@ -1,0 +1,213 @@
+"""Tells the user how a script's training is going, at intervals and when it ends."""
+
+import contextlib
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from ..._errors import Error, display
+from ..._ffi._job import MachineStatus
+from .._job._channel import Channel, wait_for_bytes
+from .._job._collectives import Collectives, script_location
+
+FIRST_LINE_S = 60.0
+INTERVAL_S = 300.0
+_SAMPLE_S = 1
+_MIRROR_SHARE = 0.5  # TCP gives a machine's download as much as the rounds to that machine
+_NOTICEABLE = 1.05  # the ratio of two sites' times for computation
+
+
+class Pace(NamedTuple):
+    """A site's time, as a total or for an interval."""
+
+    steps: int = 0
+    time_s: float = 0
+    rounds_s: float = 0  # waiting, like the next
+    collectives_s: float = 0
+
+    def since(self, earlier: "Pace") -> "Pace":
+        return Pace._make(now - then for now, then in zip(self, earlier))
+
+    @property
+    def waited_s(self) -> float:
+        return self.rounds_s + self.collectives_s
+
+    @property
+    def busy_step_s(self) -> float:
+        return (self.time_s - self.waited_s) / self.steps
+
+
+class Traffic(NamedTuple):
+    """What training has sent so far, and how."""
+
+    bytes: float
+    gradient_bytes: int  # of one step
+    plan: str
+
+
+class _Sample(NamedTuple):
+    """Totals since the end of the first step, which includes the start of the job."""
+
+    pace: Pace
+    others: Mapping[int, Pace]  # by the first rank of their site
+    traffic: Traffic
+    machine: MachineStatus
+
+
+def describe_waits(own: Pace, others: Mapping[str, Pace]) -> str:
+    """Divide a site's waiting among its causes. `others` has the other sites, by name.
+
+    The slowest site waits only for the link, so its waits show what that costs.
+    """
+    name, slowest = max(
+        (("", own), *others.items()), key=lambda one: one[1].busy_step_s if one[1].steps else 0
+    )
+    lag_s = min((slowest.busy_step_s - own.busy_step_s) * own.steps, own.waited_s)
+    if slowest.busy_step_s < _NOTICEABLE * own.busy_step_s:
+        slowest, lag_s = own, 0
+    link = (own.waited_s - lag_s) / own.time_s
+    rounds = link * slowest.rounds_s / slowest.waited_s if slowest.waited_s else link
+    text = f"{rounds:.0%} for rounds, {link - rounds:.0%} for the script's collectives"
+    if not lag_s:
+        return text
+    ratio = slowest.busy_step_s / own.busy_step_s
+    return (
+        f"{text}, {lag_s / own.time_s:.0%} for {name}, whose steps take {ratio:.2f} times as long"
+    )
+
+
+class Status:
+    """Only the first rank of a site has one. Its constructor is collective among those.
+
+    The training thread takes samples, and sends its pace to the other sites without ever waiting
+    for theirs. Another thread prints the lines, so they also appear while training is stuck.
+
+    Args:
+        collectives: Those of the script.
+        read_traffic: Is called on the training thread. Its bytes are those of the site's rounds.
+    """
+
+    def __init__(self, collectives: Collectives, read_traffic: Callable[[], Traffic]) -> None:
+        network = collectives.network
+        self._collectives = collectives
+        self._read_traffic = read_traffic
+        self._channels = {
+            ranks[0]: Channel(network.connect(ranks[0], "pace"))
+            for ranks in network.sites
+            if ranks[0] != network.rank
+        }
+        self._origin = Pace()
+        self._pace = Pace()  # after the latest step
+        self._samples: tuple[_Sample, _Sample] | None = None  # the first and the latest
+        self._is_closed = threading.Event()
+        if network.is_first_of_machine:
+            threading.Thread(target=self._print_lines, name="tacit status", daemon=True).start()
+
+    def after_step(self, step: int) -> None:
+        waits = self._collectives.waits
+        now = Pace(step, time.monotonic(), waits.rounds_s, waits.collectives_s)
+        if self._samples is None:
+            self._origin = now
+        self._pace = now.since(self._origin)
+        is_due = (
+            self._samples is None or self._pace.time_s > self._samples[1].pace.time_s + _SAMPLE_S
+        )
+        if is_due or step.bit_count() == 1:
+            self._take_sample()
+            self._report_step()
+
+    def close(self) -> None:
+        """Print the summary. Does not wait for another rank."""
+        self._is_closed.set()
+        network = self._collectives.network
+        if self._pace.steps and network.is_first_of_machine:
+            with contextlib.suppress(Error):  # the launcher may have been killed
+                self._take_sample()
+                network.job.status(summary="")
+            display(self._summarize())
+        for channel in self._channels.values():
+            channel.socket.close()
+
+    def _report_step(self) -> None:
+        """Tell the launcher that the script is not saving, and follow its answer."""
+        network = self._collectives.network
+        if not (self._pace.steps and network.is_first_of_machine):
+            return
+        status = network.job.status(self._summarize())
+        network.reserved_link = _MIRROR_SHARE if status.is_sending else 0
+        if status.must_restart:
+            reason = "the job restarts from its new checkpoint, to replace the lost machines"
+            network.job.abort(reason)  # the script may catch the error
+            network.fail(reason)
+
+    def _summarize(self) -> str:
+        assert self._samples is not None
+        steps = self._origin.steps + self._samples[1].pace.steps
+        return f"in total, {steps:,} steps took {self._describe(*self._samples)}"
+
+    def _take_sample(self) -> None:
+        network = self._collectives.network
+        others = dict(self._samples[1].others) if self._samples else {}
+        for peer, channel in self._channels.items():
+            if not (channel.is_sending or channel.is_closed):
+                channel.post(self._pace)
+            wait_for_bytes([channel], 0)
+            while channel.has_message:
+                others[peer] = Pace(*channel.take()[0])
+                channel.pump()
+        traffic = self._read_traffic()
+        machine = network.job.status()
+        if len(network.machines) > 1:
+            traffic = traffic._replace(bytes=machine.sent_bytes)
+        sample = _Sample(self._pace, others, traffic, machine)
+        self._samples = self._samples[0] if self._samples else sample, sample
+
+    def _print_lines(self) -> None:
+        reported = None
+        delay_s = FIRST_LINE_S
+        while not self._is_closed.wait(delay_s):
+            delay_s = INTERVAL_S
+            first, latest = self._samples or (None, None)
+            reported = reported or first
+            if reported and latest and latest.pace.steps > reported.pace.steps:
+                step = self._origin.steps + latest.pace.steps
+                count = latest.pace.steps - reported.pace.steps
+                display(
+                    f"step {step:,}: the last {count:,} took {self._describe(reported, latest)}"
+                )
+                reported = latest
+            elif not latest or self._pace.steps == latest.pace.steps:
+                display(self._describe_pause())
+
+    def _describe_pause(self) -> str:
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        location = script_location(frame) if frame else ""
+        place = f"; the script is at {location}" if location else ""
+        if self._samples is None:
+            return f"no optimizer step yet{place}"
+        pause_s = time.monotonic() - self._origin.time_s - self._pace.time_s
+        step = self._origin.steps + self._pace.steps
+        return f"no step for {pause_s:,.0f} s since step {step:,}{place}"
+
+    def _describe(self, begin: _Sample, end: _Sample) -> str:
+        network = self._collectives.network
+        pace = end.pace.since(begin.pace)
+        others = {
+            network.name(peer): one.since(begin.others.get(peer, Pace()))
+            for peer, one in end.others.items()
+        }
+        sent = end.traffic.bytes - begin.traffic.bytes
+        # A ring all-reduce is the least that DDP could send.
+        peers = len(network.machines) if len(network.machines) > 1 else len(network.sites)
+        ddp = 2 * (peers - 1) / peers * end.traffic.gradient_bytes * pace.steps
+        sender = "This machine" if len(network.machines) > 1 else "This site"
+        share = f", {100 * sent / ddp:.3g}% of DDP's traffic" if ddp else ""
+        checkpoint = end.machine.checkpoint
+        mirror = f". The mirror has the checkpoint of {checkpoint}" if checkpoint else ""
+        return (
+            f"{pace.time_s / pace.steps:.3g} s each. {sender} sent {sent / 1e6:,.2f} MB at "
+            f"{8e-6 * sent / pace.time_s:.3g} Mbit/s{share}. It waited "
+            f"{describe_waits(pace, others)}. Now {end.traffic.plan}{mirror}"
+        )

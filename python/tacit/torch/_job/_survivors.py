@@ -1,0 +1,115 @@
+"""Completes operations without lost sites; see docs/concepts/membership.md."""
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, NoReturn, TypeVar
+
+from ..._errors import Error, warn
+from ..._ffi._job import Outcome
+from ._channel import POLL_S
+from ._network import Network
+
+_Result = TypeVar("_Result")
+
+
+class Members(NamedTuple):
+    """The ranks that have not been lost."""
+
+    generation: int
+    ranks: frozenset[int]
+
+
+class _Interrupted(Exception):
+    """An attempt cannot complete, and a later generation follows."""
+
+
+class Survivors:
+    """Follows the job's generations. Without --min-nodes, there is only one. Thread-safe."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._members = Members(1, frozenset(range(network.size)))
+        self._lock = threading.Lock()
+        self._reason = ""
+
+    def latest(self) -> Members:
+        """Return the members, or raise PeerLostError if the job has failed or dropped this rank."""
+        generation = self._network.check()
+        with self._lock:
+            if generation > self._members.generation:
+                self._update()
+            return self._members
+
+    def agree(
+        self,
+        name: str,
+        ranks: Sequence[int],
+        attempt: Callable[[Members], _Result],
+        poll: Callable[[], None] = lambda: None,
+    ) -> _Result:
+        """Repeat an attempt until it has succeeded on all of `ranks` that remain.
+
+        All of them then return the result of an attempt with the same members. An attempt must
+        `check` while it waits, and `give_up` on a peer instead of raising an error.
+
+        Args:
+            name: Differs from those of concurrent operations.
+            ranks: Those that make this call.
+            attempt: Runs the operation among some members.
+            poll: Is called while this rank waits for the others.
+        """
+        job = self._network.job
+        if not self._network.settings.min_nodes:
+            return attempt(self._members)
+        while True:
+            members = self.latest()
+            try:
+                result = attempt(members)
+                job.vote(members.generation, name, len(members.ranks.intersection(ranks)))
+            except _Interrupted:
+                pass
+            with self._network.noting_failure():
+                while (outcome := job.outcome(members.generation, name, POLL_S)) == Outcome.PENDING:
+                    poll()
+            if outcome == Outcome.COMMITTED:
+                return result
+
+    def check(self, members: Members | None) -> None:
+        """Raise PeerLostError if the job has failed. End an attempt if its members are outdated."""
+        if self.latest() != members and members is not None:
+            raise _Interrupted
+
+    def give_up(self, members: Members | None, peer: int, timeout: Error | None = None) -> NoReturn:
+        """End an attempt after a timeout or a lost connection. Outside of one, raise an error."""
+        network = self._network
+        if members is not None and network.settings.min_nodes:
+            network.job.report(
+                members.generation, peer, str(timeout or "its connection has failed")
+            )
+            raise _Interrupted
+        if timeout:
+            raise timeout
+        network.raise_lost(peer)
+
+    def require(self, ranks: Sequence[int], members: Members, subject: str) -> None:
+        """Raise PeerLostError if one of the ranks has been lost."""
+        if lost := sorted(set(ranks) - members.ranks):
+            self._network.fail(
+                f"{subject} needs {self._network.name(lost[0])}, for which no other rank can stand "
+                f"in, so the job cannot continue. The last loss: {self._reason}"
+            )
+
+    def _update(self) -> None:
+        network = self._network
+        latest = network.job.members()
+        self._members = Members(latest["generation"], frozenset(latest["ranks"]))
+        self._reason = latest["reason"]
+        if not network.is_first_of_machine:
+            return
+        machines = sum(ranks[0] in self._members.ranks for ranks in network.machines)
+        warn(
+            f"{self._reason}. {machines} of {len(network.machines)} machines continue. Until the "
+            f"job restarts, the data of {network.size - len(self._members.ranks)} of its "
+            f"{network.size} ranks is not trained on, and gathered metrics are estimates, because "
+            "other ranks' values stand in for theirs"
+        )

@@ -1,0 +1,176 @@
+#include "backends/tcp/share/share_server.h"
+
+#include <fcntl.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "backends/tcp/share/save_watcher.h"
+#include "base/system.h"
+
+namespace tacit::tcp {
+
+ShareServer::ShareServer(const std::vector<std::string>& paths,
+                         std::function<void(const std::string&)> notify)
+    : roots_(make_roots(paths)),
+      directory_(mirror_directory(paths)),
+      notify_(std::move(notify)),
+      watcher_(std::bind_front(&ShareServer::watch, this)) {}
+
+void ShareServer::serve(int socket) {
+  const std::lock_guard lock(mutex_);
+  clients_.remove_if([](const Client& client) { return client.is_done; });
+  Client& client = clients_.emplace_back();
+  client.thread = std::jthread([this, socket, &client](const std::stop_token& stop) {
+    try {
+      answer(client, ShareConnection(socket, stop), stop);
+    } catch (const std::exception& error) {
+      const auto* const known = dynamic_cast<const Error*>(&error);
+      if (known != nullptr && known->kind() == ErrorKind::io)
+        notify_(fmt::format("--share: {}", error.what()));
+    }
+    const std::lock_guard own_lock(mutex_);
+    client.offered.reset();
+    client.is_done = true;
+  });
+}
+
+bool ShareServer::on_step() {
+  ++steps_;
+  return has_just_saved_.exchange(false);
+}
+
+bool ShareServer::is_sending() const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(clients_, [](const Client& client) { return client.offered != nullptr; });
+}
+
+std::string ShareServer::checkpoint() const {
+  const std::lock_guard lock(mutex_);
+  return latest_time_;
+}
+
+void ShareServer::watch(const std::stop_token& stop) {
+  constexpr double interval_s = 0.25, retry_s = 10, patience_s = 600;
+  constexpr double pause_per_scan = 50;  // limits the load from a large directory
+  SaveWatcher watcher;
+  Manifest mirrored;
+  double settled_s = monotonic_seconds();
+  for (double pause_s = 0; sleep_unless_stopped(pause_s, stop);) {
+    try {
+      const double begin_s = monotonic_seconds();
+      const Manifest files = without_logs(scan(roots_));
+      const bool is_new = files != mirrored && !files.empty();
+      const auto is_written = [&](const Entry& file) {
+        return file.is_file() && has_writer(file.path(roots_));
+      };
+      const auto written = is_new ? std::ranges::find_if(files, is_written) : files.end();
+      const double now_s = monotonic_seconds();
+      pause_s = std::max(interval_s, pause_per_scan * (now_s - begin_s));
+      const bool is_complete = watcher.observe({files, written != files.end(), steps_, now_s});
+      if (!is_new || is_complete || steps_ == 0) settled_s = now_s;
+      if (is_new) has_just_saved_ = false;
+      if (is_new && is_complete && take_snapshot(files, stop)) mirrored = files;
+      if (now_s > settled_s + patience_s) {
+        const Entry& cause = written != files.end() ? *written : watcher.last_change();
+        notify_(
+            fmt::format("no checkpoint has been mirrored for ten minutes, because {} is still being written",
+                        cause.path(roots_).string()));
+        settled_s = now_s;
+      }
+    } catch (const std::exception& error) {
+      if (!stop.stop_requested()) notify_(fmt::format("the checkpoint is not mirrored: {}", error.what()));
+      pause_s = retry_s;
+    }
+  }
+}
+
+// Returns false if the script has begun another save meanwhile.
+bool ShareServer::take_snapshot(const Manifest& complete, const std::stop_token& stop) {
+  const auto is_unchanged = [&] { return without_logs(scan(roots_)) == complete; };
+  Mirror mirror(directory_, roots_, stop);
+  Manifest files = scan(roots_);
+  if (without_logs(files) != complete) return false;
+  reuse_digests(files, mirror.manifest(Mirror::Version::latest).value_or(Manifest()));
+  mirror.reserve(files, offered_files());
+  try {
+    for (Entry& file : files) {
+      const bool has_object =
+          !file.digest.empty() && std::filesystem::exists(Mirror::object(directory_, file));
+      if (file.is_file() && !has_object) file.digest = mirror.import(file);
+    }
+  } catch (const Error&) {
+    mirror.collect(offered_files());
+    if (is_unchanged()) throw;
+    return false;
+  }
+  const bool is_valid = is_unchanged();
+  if (is_valid) {
+    mirror.commit(files);
+    const std::lock_guard lock(mutex_);
+    has_just_saved_ =
+        std::ranges::none_of(clients_, [](const Client& one) { return one.offered && !one.has_mirror; });
+    latest_ = std::make_shared<const Manifest>(files);
+    latest_id_ = id_of(files);
+    latest_time_ = time_of(files);
+  }
+  mirror.collect(offered_files());
+  return is_valid;
+}
+
+void ShareServer::answer(Client& client, const ShareConnection& connection, const std::stop_token& stop) {
+  std::shared_ptr<const Manifest> offered;
+  bool is_current = false;
+  for (;;) {
+    const auto request = connection.receive<ShareRequest>();
+    if (request.kind == ShareRequest::content) {
+      if (!offered) return;
+      const auto file = std::ranges::find(*offered, request.digest, &Entry::digest);
+      if (file == offered->end() || !file->is_file() || request.offset > file->size) return;
+      const File source(is_current ? file->path(roots_) : Mirror::object(directory_, *file), O_RDONLY);
+      source.read(request.offset, file->size, std::bind_front(&ShareConnection::send_bytes, &connection),
+                  stop);
+      continue;
+    }
+    is_current = request.kind == ShareRequest::current_files;
+    try {
+      offered = is_current ? list_current_files(stop) : nullptr;
+    } catch (const Error& error) {
+      return connection.send(Offer{.error = error.what()});
+    }
+    {
+      const std::lock_guard lock(mutex_);
+      if (!is_current && request.digest != latest_id_) offered = latest_;
+      client.offered = offered;
+      client.has_mirror = is_current || !request.digest.empty();
+    }
+    connection.send(Offer{offered ? *offered : Manifest()});
+  }
+}
+
+std::shared_ptr<const Manifest> ShareServer::list_current_files(const std::stop_token& stop) {
+  const std::lock_guard listing(listing_mutex_);
+  Manifest files = scan(roots_);
+  for (std::uint32_t root = 0; root < roots_.size(); ++root) {
+    if (std::ranges::count(files, root, &Entry::root) > 0) continue;
+    notify_(fmt::format("--share has nothing to copy yet, because {} {}", roots_[root].string(),
+                        std::filesystem::exists(roots_[root]) ? "is empty" : "does not exist"));
+  }
+  reuse_digests(files, listed_);
+  for (Entry& file : files) {
+    if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots_), file.size, stop);
+  }
+  listed_ = files;
+  return std::make_shared<const Manifest>(std::move(files));
+}
+
+Manifest ShareServer::offered_files() const {
+  const std::lock_guard lock(mutex_);
+  Manifest files;
+  for (const Client& client : clients_) {
+    if (client.offered) files.insert(files.end(), client.offered->begin(), client.offered->end());
+  }
+  return files;
+}
+
+}  // namespace tacit::tcp

@@ -52,7 +52,7 @@ def main():
     losses = [measure(cache, "small", *fault)["loss"] for fault in ([], ["kill"])]
     run = measure(cache, "large", str(DURATION_S))
     idle_s, copying_s = step_times(run)
-    continued_s = next(at for at, _ in run["steps"] if at > run["detected_s"])
+    continued_s = [at for at, _ in run["steps"] if at > run["detected_s"]][1]
     restart_s = max(
         end - begin
         for (begin, _), (end, _) in itertools.pairwise(run["steps"])
@@ -64,7 +64,7 @@ def main():
         ["A step while the machines download a checkpoint", f"{copying_s:.2f} s"],
         ["From a save until both mirrors have it", mirror_times],
         ["From the loss to its detection", f"{run['detected_s'] - run['lost_s']:.0f} s"],
-        ["From there to the end of the next step", f"{continued_s - run['detected_s']:.1f} s"],
+        ["From there until a whole step has followed", f"{continued_s - run['detected_s']:.1f} s"],
         ["The restart with the replacement", f"{restart_s:.0f} s"],
         ["Goodput", f"{goodput(run, idle_s):.2f}"],
         ["The small job's loss, without and with a fault", f"{losses[0]:.3f}, {losses[1]:.3f}"],

@@ -76,8 +76,9 @@ int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_w
  *
  * About once per second, in an optimizer's step, the first rank of a machine passes a `summary` of its
  * training. That shows that it is not saving, and the launcher prints the last one if the rank dies. An empty
- * summary withdraws it. Other calls pass null. */
-int tacit_job_status(tacit_job* job, const char* summary, const char** json);
+ * summary withdraws it. Other calls pass null. With a summary, `min_save_bytes` tells a checkpoint from other
+ * files. */
+int tacit_job_status(tacit_job* job, const char* summary, size_t min_save_bytes, const char** json);
 
 /* Returns TACIT_ERROR_PEER_LOST as soon as the job has failed or dropped this rank, or else the number of the
  * latest generation after `timeout_s`. */
@@ -91,8 +92,10 @@ int tacit_job_check(tacit_job* job, double timeout_s);
  * this thread's next call. */
 const char* tacit_job_members(const tacit_job* job);
 
-/* Announces that this rank holds the result of an operation. No other one may have its name meanwhile. */
-int tacit_job_vote(tacit_job* job, int generation, const char* operation, size_t voters);
+/* Announces that this rank holds the result of an operation. No other one may have its name meanwhile. A
+ * voter that falls twice `timeout_s` behind counts as lost. */
+int tacit_job_vote(tacit_job* job, int generation, const char* operation, const int* voters, size_t count,
+                   double timeout_s);
 
 typedef enum tacit_outcome {
   TACIT_PENDING = 0,
@@ -103,8 +106,9 @@ typedef enum tacit_outcome {
 /* Waits for at most `timeout_s`, and returns an operation's tacit_outcome. It returns a commit only once. */
 int tacit_job_outcome(tacit_job* job, int generation, const char* operation, double timeout_s);
 
-/* Reports a peer that this rank cannot reach. A later generation follows, unless the job fails. */
-int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason);
+/* Reports a peer that this rank cannot reach, or that `is_late`. A later generation follows, unless the job
+ * fails. */
+int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason, int is_late);
 
 /* Fails the job on all ranks, unless it has failed already or continues without this machine, and waits
  * briefly until they know. */

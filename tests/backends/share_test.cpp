@@ -40,7 +40,7 @@ class Mirrors : public testing::Test {
   void update(const Manifest& files) {
     mirror_.reserve(files, {});
     download(files);
-    mirror_.commit(files);
+    mirror_.commit(files, true);
     mirror_.collect({});
   }
 
@@ -50,7 +50,7 @@ class Mirrors : public testing::Test {
   }
 
   std::string restored(Mirror::Version version = Mirror::Version::latest) {
-    mirror_.restore(mirror_.manifest(version).value());
+    mirror_.restore(mirror_.manifest(version).value(), [](const auto&) {});
     return try_read_file(root_ / "model").value_or("missing");
   }
 
@@ -66,8 +66,9 @@ TEST_F(Mirrors, KeepTwoCheckpointsAndDownloadOnlyWhatIsNew) {
   EXPECT_EQ(downloaded_, "c123");
   EXPECT_EQ(restored(), "3");
   EXPECT_EQ(restored(Mirror::Version::previous), "2");
+  EXPECT_EQ(restored(), "2") << "a restored checkpoint becomes the latest";
   EXPECT_FALSE(exists(Mirror::object(directory_, offer("model", "1"))));
-  EXPECT_EQ(try_read_file(base_ / "out.old1/model"), "3");
+  EXPECT_EQ(try_read_file(root_ / ".tacit-old1/model"), "3");
 }
 
 TEST_F(Mirrors, ResumeAnInterruptedDownload) {
@@ -78,7 +79,7 @@ TEST_F(Mirrors, ResumeAnInterruptedDownload) {
     fail("lost");
   };
   EXPECT_THROW(mirror_.receive(file, interrupted), Error);
-  EXPECT_THROW(mirror_.commit({file}), Error);
+  EXPECT_THROW(mirror_.commit({file}, true), Error);
   EXPECT_EQ(restored(), "old");
   update({file});
   EXPECT_EQ(downloaded_, "oldef");

@@ -189,6 +189,14 @@ def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tm
         with launch.start(tmp_path / "d", [f"--join={first.invitation()}"], save_on_request) as new:
             new.wait_for("it restarts with them after a save")
             job.wait_until(lambda: mirrored_version(new.directory) == 1)
+            (first.directory / "out/sample.png").write_text("not a save")
+            job.wait_until(
+                lambda: (
+                    mirrored_version(new.directory)
+                    and (tmp_path / "restored/out/sample.png").exists()
+                )
+            )
+            assert mirrored_version(new.directory, "--previous") is None
             assert "restarting" not in first.output
             request_save(first, 2)
             new.wait_for("resumed from 2 with 3 ranks")
@@ -200,7 +208,7 @@ def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tm
 
 def save_in_the_background():
     """Pause within each file for longer than a checkpoint needs to settle."""
-    saver = threading.Thread(target=save, args=(1, 10, 1.2))
+    saver = threading.Thread(target=save, args=(1, 1000, 1.2))
     if rank() == 0:
         saver.start()
     for _ in steps():
@@ -263,3 +271,14 @@ def fill_the_disk(root):
 @pytest.mark.full
 def test_a_full_disk_keeps_its_checkpoint_and_does_not_stop_training(tmp_path):
     launch.run_on_hosts(fill_the_disk, tmp_path, "-n1")
+
+
+def test_a_start_keeps_an_open_log_and_warns_of_an_unused_mirror(tmp_path):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+    for part in PARTS:
+        (tmp_path / "a/out" / part).unlink()
+    with (tmp_path / "b/out/train.log").open("w") as log:
+        print("own", file=log, flush=True)
+        assert "but this one's mirror has that of" in copy(tmp_path, "ab", "--share=out")[1]
+    assert (tmp_path / "b/out/train.log").read_text() == "own\n"

@@ -91,14 +91,14 @@ def test_an_interrupted_job_has_a_summary():
 
 def train_and_pause():
     model = DistributedDataParallel(make_model())
-    train(model, make_optimizer(model), range(8))
-    job.wait_until(lambda: "since step 8" in sys.stderr.getvalue())
+    train(model, make_optimizer(model), range(11))
+    job.wait_until(lambda: "since step 11" in sys.stderr.getvalue())
 
 
 def test_lines_appear_during_training_and_during_a_pause():
     for output in output_of(train_and_pause, launch.sparse()):
-        assert re.search("step 8: .* Mbit/s, .*% of DDP's traffic.*auto sends 0.3 bits", output)
-        assert re.search(r"no step for \d+ s since step 8; the script is at job.py:\d+", output)
+        assert re.search(r"step \d+: .* Mbit/s, .*% of DDP's traffic.*auto sends 0.3 bits", output)
+        assert re.search(r"no step for \d+ s since step 11; the script is at job.py:\d+", output)
 
 
 def test_a_line_clears_a_progress_bar_and_redraws_it(capsys):

@@ -1,5 +1,6 @@
 """Tests jobs that continue without lost machines."""
 
+import datetime
 import os
 import random
 import re
@@ -13,8 +14,10 @@ import threading
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed import checkpoint
 from torch.nn.parallel import DistributedDataParallel
 
+import job
 import launch
 import tacit.torch
 from tacit.torch._job._collectives import Collectives
@@ -200,13 +203,24 @@ def lose_a_rank_and(action):
         optimizer.step()
     if action == "broadcast":
         dist.broadcast(torch.zeros(1), 2)
+    if action == "checkpoint":
+        directory = os.path.join(os.environ["TACIT_TEST_FILES"], "saved")
+        try:
+            checkpoint.save({f"loader {rank()}": torch.zeros(1)}, checkpoint_id=directory)
+        except checkpoint.CheckpointException as error:  # which is not an Exception
+            raise RuntimeError(str(error)) from None
     if action == "all_to_all":
         dist.all_to_all_single(torch.zeros(3), torch.ones(3))
 
 
 @pytest.mark.parametrize(
     ("action", "subject"),
-    [("broadcast", "broadcast from 2"), ("all_to_all", "all_to_all"), ("features", "features")],
+    [
+        ("broadcast", "broadcast from 2"),
+        ("all_to_all", "all_to_all"),
+        ("features", "features"),
+        ("checkpoint", "distributed checkpoint"),
+    ],
 )
 def test_the_job_fails_if_no_rank_can_stand_in(action, subject):
     for outcome in run(lose_a_rank_and, [2], action=action):
@@ -267,3 +281,40 @@ def test_random_faults_within_rounds_and_collectives(seed):
         assert all(re.search(r"rank \d|ranks \d", one["error"]) for one in outcomes)
     else:
         check_survivors(outcomes, sum(machines), method in ("parallel", *plans))
+
+
+def hang_with_heartbeats(step):
+    dist.distributed_c10d._set_pg_timeout(datetime.timedelta(seconds=4))
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+    train(model, optimizer, range(step))
+    if machine() == 2:
+        job.await_event("end")
+        die()
+    train(model, optimizer, range(step, STEPS))
+    job.announce("end")
+    return values_of(model)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("step", [20, 30], ids=["in a vote", "in a round"])
+def test_a_machine_whose_script_hangs_is_dropped(step):
+    outcomes = run(hang_with_heartbeats, [2], (2, 1, 1), "local(period=32)", step=step)
+    first, *others = launch.results_of(outcomes)
+    assert others == [first, first]
+
+
+def train_through_an_average():
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+    train(model, optimizer, range(5))
+    if rank() == 1:
+        die()
+    train(model, optimizer, range(5, 8))
+    return values_of(model)
+
+
+@pytest.mark.parametrize("method", ["local(period=4)", "diloco(period=4)"])
+def test_an_interrupted_average_is_repeated_within_its_step(method):
+    first, second = launch.results_of(run(train_through_an_average, [1], method=method))
+    assert first == second

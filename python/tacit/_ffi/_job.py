@@ -67,25 +67,31 @@ class Job:
         """Return the latest generation."""
         return _check(library.tacit_job_check(self._open_handle, timeout_s))
 
-    def status(self, summary: str | None = None) -> MachineStatus:
+    def status(self, summary: str | None = None, min_save_bytes: int = 0) -> MachineStatus:
         text = ctypes.c_char_p()
         encoded = None if summary is None else summary.encode(errors="replace")
-        _check(library.tacit_job_status(self._open_handle, encoded, ctypes.byref(text)))
+        _check(
+            library.tacit_job_status(self._open_handle, encoded, min_save_bytes, ctypes.byref(text))
+        )
         return MachineStatus(**json.loads(text.value or b""))
 
     def members(self) -> dict[str, Any]:
         return dict(json.loads(library.tacit_job_members(self._open_handle)))
 
-    def vote(self, generation: int, operation: str, voters: int) -> None:
-        _check(library.tacit_job_vote(self._open_handle, generation, operation.encode(), voters))
+    def vote(
+        self, generation: int, operation: str, voters: Sequence[int], timeout_s: float
+    ) -> None:
+        ranks = (ctypes.c_int * len(voters))(*voters)
+        arguments = generation, operation.encode(), ranks, len(ranks), timeout_s
+        _check(library.tacit_job_vote(self._open_handle, *arguments))
 
     def outcome(self, generation: int, operation: str, timeout_s: float) -> Outcome:
         arguments = generation, operation.encode(), timeout_s
         return Outcome(_check(library.tacit_job_outcome(self._open_handle, *arguments)))
 
-    def report(self, generation: int, peer: int, reason: str) -> None:
+    def report(self, generation: int, peer: int, reason: str, is_late: bool) -> None:
         text = reason.encode(errors="replace")
-        _check(library.tacit_job_report(self._open_handle, generation, peer, text))
+        _check(library.tacit_job_report(self._open_handle, generation, peer, text, is_late))
 
     def abort(self, reason: str) -> None:
         _check(library.tacit_job_abort(self._open_handle, reason.encode(errors="replace")))

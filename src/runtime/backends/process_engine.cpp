@@ -89,13 +89,15 @@ void ProcessEngine::expect_commit(int id) {
   const auto channel = static_cast<std::size_t>(id / 2);
   Round& current = round(id);
   current.uncommitted = fmt::format("{}.{}", channel, ++opened_[channel]);
+  current.timeout_s = context_.timeout_s;
   current.owes_vote = true;
   vote_if_complete(current);
 }
 
 void ProcessEngine::vote_if_complete(Round& current) const {
   const bool is_due = current.owes_vote && current.active->pending_receives() == 0;
-  if (is_due && current.owes_vote.exchange(false)) context_.commits->vote(current.uncommitted);
+  if (is_due && current.owes_vote.exchange(false))
+    context_.commits->vote(current.uncommitted, current.timeout_s);
 }
 
 std::span<const Message> ProcessEngine::wait(int id) {

@@ -17,7 +17,7 @@ namespace tacit {
 class Commits {
  public:
   // Votes for a round that is complete on this node. Thread-safe, and does not block.
-  virtual void vote(const std::string& round) = 0;
+  virtual void vote(const std::string& round, double timeout_s) = 0;
   // Waits for the commit of a round, or throws MembershipChanged.
   virtual void await_commit(const std::string& round) = 0;
   // Runs a wait for transfers. If that fails, reports the node at fault, or else the one that `late_node`
@@ -75,6 +75,7 @@ class ProcessEngine : public Engine, private TransportObserver {
     double last_arrival_s = 0;
     std::atomic<double> received_s = 0, confirmed_s = 0;
     std::string uncommitted;  // the round's name, until its commit has arrived
+    double timeout_s = 0;
     std::atomic<bool> owes_vote = false;
     TransportExchange exchange;
     TransportAllReduce all_reduce;

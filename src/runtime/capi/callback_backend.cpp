@@ -120,7 +120,7 @@ std::vector<std::string> CallbackBackend::all_gather(const std::string& own) {
   }
   const std::string round = fmt::format("texts {}", ++gathers_);
   context_.commits->await_transfers(receive_all, next_rank);
-  if (next_rank() == nodes()) context_.commits->vote(round);
+  if (next_rank() == nodes()) context_.commits->vote(round, context_.timeout_s);
   context_.commits->await_commit(round);
   return texts;
 }

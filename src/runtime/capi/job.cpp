@@ -236,14 +236,14 @@ int tacit_job_check(tacit_job* job, double timeout_s) {
   });
 }
 
-int tacit_job_status(tacit_job* job, const char* summary, const char** json) {
+int tacit_job_status(tacit_job* job, const char* summary, size_t min_save_bytes, const char** json) {
   thread_local std::string text;
   return tacit::guarded(TACIT_ERROR_OTHER, [&] {
     const tacit::tcp::Roster& roster = job->network.roster;
     std::optional<tacit::tcp::Progress> progress;
     if (summary != nullptr) {
       const int remaining = roster.count_machines(job->member->latest_generation().members);
-      progress = {.lost_machines = roster.options.machines - remaining};
+      progress = {.min_save_bytes = min_save_bytes, .lost_machines = roster.options.machines - remaining};
       std::string_view(summary).copy(progress->summary.data(), progress->summary.size() - 1);
     }
     const tacit::tcp::MachineStatus status = job->network.status(progress);
@@ -264,22 +264,26 @@ const char* tacit_job_members(const tacit_job* job) {
   return text.c_str();
 }
 
-int tacit_job_vote(tacit_job* job, int generation, const char* operation, size_t voters) {
+int tacit_job_vote(tacit_job* job, int generation, const char* operation, const int* voters, size_t count,
+                   double timeout_s) {
   return tacit::guarded(TACIT_ERROR_OTHER, [&] {
-    job->member->vote(tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation), voters));
+    job->member->vote(tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation),
+                                            {voters, voters + count}, timeout_s));
   });
 }
 
 int tacit_job_outcome(tacit_job* job, int generation, const char* operation, double timeout_s) {
   return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] {
-    const tacit::tcp::Vote vote = tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation), 0);
+    const tacit::tcp::Vote vote = tacit::tcp::make_vote(operation, static_cast<std::uint32_t>(generation));
     return static_cast<int>(job->member->await_outcome(vote, timeout_s));
   });
 }
 
-int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason) {
-  return tacit::guarded(TACIT_ERROR_OTHER,
-                        [&] { job->member->report(peer, static_cast<std::uint32_t>(generation), reason); });
+int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason, int is_late) {
+  return tacit::guarded(TACIT_ERROR_OTHER, [&] {
+    job->member->report(peer, static_cast<std::uint32_t>(generation), reason,
+                        is_late != 0 ? tacit::ErrorKind::timeout : tacit::ErrorKind::peer_lost);
+  });
 }
 
 int tacit_job_abort(tacit_job* job, const char* reason) {

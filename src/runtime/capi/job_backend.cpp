@@ -34,15 +34,16 @@ std::string JobBackend::join_latest_generation() {
   const tcp::Generation latest = group_.job->latest_generation();
   job_generation_ = latest.number;
   members_.clear();
-  std::vector<int> ranks;
+  member_ranks_.clear();
   for (int id = 0; const int rank : group_.ranks) {
     if (std::ranges::count(latest.members, rank) > 0) {
       members_.push_back(id);
-      ranks.push_back(rank);
+      member_ranks_.push_back(rank);
     }
     ++id;
   }
-  sockets_.emplace(*group_.job, group_.own_rank, ranks, fmt::format("{} {}", group_.name, latest.number));
+  sockets_.emplace(*group_.job, group_.own_rank, member_ranks_,
+                   fmt::format("{} {}", group_.name, latest.number));
   connect(sockets_->callbacks(), members_);
   return latest.reason;
 }
@@ -74,12 +75,12 @@ void JobBackend::await_transfers(const std::function<void()>& wait, const std::f
     const auto id = static_cast<std::size_t>(members_[static_cast<std::size_t>(node)]);
     const char* const reason = error.kind() == ErrorKind::timeout ? "a round has timed out waiting for it"
                                                                   : "its connection for rounds has failed";
-    group_.job->report(group_.ranks[id], job_generation_, reason);
+    group_.job->report(group_.ranks[id], job_generation_, reason, error.kind());
     (void)await_outcome("");  // no round has this name, so the next generation ends the wait
   }
 }
 
-// Needs no timeout: a node that lacks the round's result reports the node that it waits for.
+// Needs no timeout, because the coordinator applies that of the vote.
 tcp::Outcome JobBackend::await_outcome(const std::string& round) {
   tcp::Outcome outcome = tcp::Outcome::pending;
   const auto poll_caller = [this] {
@@ -93,8 +94,8 @@ tcp::Outcome JobBackend::await_outcome(const std::string& round) {
   return outcome;
 }
 
-tcp::Vote JobBackend::vote_for(const std::string& round) const {
-  return tcp::make_vote(fmt::format("{} {}", group_.name, round), job_generation_, members_.size());
+tcp::Vote JobBackend::vote_for(const std::string& round, double timeout_s) const {
+  return tcp::make_vote(fmt::format("{} {}", group_.name, round), job_generation_, member_ranks_, timeout_s);
 }
 
 void with_survivors(const JobGroup& group, double timeout_s,

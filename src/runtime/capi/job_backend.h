@@ -36,15 +36,17 @@ class JobBackend final : public CallbackBackend, private Commits {
   // Returns the reason for the generation.
   std::string join_latest_generation();
   std::string change_membership(std::unique_ptr<NodeState> program) override;
-  void vote(const std::string& round) override { group_.job->vote(vote_for(round)); }
+  void vote(const std::string& round, double timeout_s) override {
+    group_.job->vote(vote_for(round, timeout_s));
+  }
   void await_commit(const std::string& round) override;
   void await_transfers(const std::function<void()>& wait, const std::function<int()>& late_node) override;
   [[nodiscard]] tcp::Outcome await_outcome(const std::string& round);
-  [[nodiscard]] tcp::Vote vote_for(const std::string& round) const;
+  [[nodiscard]] tcp::Vote vote_for(const std::string& round, double timeout_s = 0) const;
 
   const JobGroup group_;
   std::optional<SocketNetwork> sockets_;
-  std::vector<int> members_;
+  std::vector<int> members_, member_ranks_;
   std::uint32_t job_generation_ = 0, first_generation_ = 0;
   std::atomic<bool> is_interrupted_ = false;
 };

@@ -255,6 +255,7 @@ void Node::open_round() {
 
 void Node::open_blocking_round() {
   if (context_.rounds.starts == RoundType::none) return;
+  sent_stats_ = context_.stats;
   blocking_average_ = averages_exactly() ? &averaging_ : &delayed_average();
   context_.rounds.starts == RoundType::average ? blocking_average_->send({}) : gossip_.open();
   blocking_.mark_sent(context_.phase);

@@ -124,6 +124,16 @@ class Node {
 
   // Membership changes (node_state.cpp).
 
+  // What a blocking average of the whole update has been opened with.
+  struct OpenAverage {
+    StepRounds rounds;
+    Batch batch;
+    PeriodStats stats;
+    bool update_rejected;
+  };
+  [[nodiscard]] std::optional<OpenAverage> open_average() const;
+  // Opens one again that abort_rounds() has ended on all nodes. close_round() then ends its step.
+  void reopen(const OpenAverage& average);
   // Aborts all open rounds. Returns true if a step had begun and counts as completed.
   bool abort_rounds();
   // Returns the buffers that the node's successor inherits, without a copy if possible. The node must not be
@@ -170,6 +180,7 @@ class Node {
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
   Average* blocking_average_ = nullptr;
+  PeriodStats sent_stats_;           // with that round
   std::vector<double> step_decays_;  // see InnerStep::weight_decays
   DetachedBuffer resync_model_;      // the copy of the parameters that is being averaged
   bool in_step_ = false;

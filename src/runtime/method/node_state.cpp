@@ -70,6 +70,23 @@ void Node::load_shared_state(Archive& archive) {
   serialize_common(archive);
 }
 
+std::optional<Node::OpenAverage> Node::open_average() const {
+  if (lookahead_ || !in_step_ || !blocking_.open || context_.rounds.starts != RoundType::average) return {};
+  return OpenAverage{context_.rounds, context_.batch, sent_stats_, context_.update_rejected};
+}
+
+void Node::reopen(const OpenAverage& average) {
+  context_.rounds = average.rounds;
+  context_.batch = average.batch;
+  context_.stats = average.stats;
+  context_.update_rejected = average.update_rejected;
+  context_.schedule.delay_timing().average_pending = false;
+  in_step_ = true;
+  must_store_model_ = true;
+  fetch_model();
+  open_blocking_round();
+}
+
 // An aborted average is repeated after the resynchronization.
 bool Node::abort_rounds() {
   if (std::exchange(must_store_model_, false)) store_model();

@@ -31,12 +31,13 @@ struct MemberState {
     double generation = 0, progress = 0;
   };
 
-  MemoryArchive archive;         // empty for a joining rank
-  DetachedBuffers buffers;       // likewise
-  Interruption last;             // of the last generation in which all ranks sent their reports
-  Interruption previous;         // of the generation that `last` started from
-  MembershipLog* log = nullptr;  // null in the first generation
-  bool joined = false;           // has joined and has not been resynchronized yet
+  MemoryArchive archive;                     // empty for a joining rank
+  DetachedBuffers buffers;                   // likewise
+  std::optional<Node::OpenAverage> average;  // to repeat before its step ends
+  Interruption last;                         // of the last generation in which all ranks sent their reports
+  Interruption previous;                     // of the generation that `last` started from
+  MembershipLog* log = nullptr;              // null in the first generation
+  bool joined = false;                       // has joined and has not been resynchronized yet
 };
 
 // The first rounds of a generation. Its ranks may have been interrupted in different steps, may differ in the

@@ -60,7 +60,8 @@ void Synchronizer::save_for_resync() {
     saved_->last = {static_cast<double>(run_.backend.generation()), static_cast<double>(progress)};
   }
   if (phase_ == Phase::resync) return;
-  if (node_.abort_rounds()) ++step_;
+  saved_->average = engine_.changes_in_lockstep() ? node_.open_average() : std::nullopt;
+  if (node_.abort_rounds() && !saved_->average) ++step_;
   saved_->archive = {};
   serialize_for_resync(saved_->archive);
   saved_->archive.start_loading();
@@ -78,7 +79,8 @@ void Synchronizer::begin_resync() {
     node_.store_model();  // the script needs a valid model even if the resynchronization fails
   }
   Resync::Local local{*saved_, [this](Archive& archive) { serialize_common(archive); }, model_buffers_, {}};
-  if (engine_.rank() == run_.backend.first_rank())  // one node per process reports the change
+  // One node per process reports the change, unless a script's job does so for all its sessions.
+  if (engine_.rank() == run_.backend.first_rank() && !engine_.changes_in_lockstep())
     local.on_reported = [this](const MembershipChange& change) { emit(&Sink::on_membership_change, change); };
   resync_.emplace(run_.method, node_, engine_, std::move(local));
   phase_ = Phase::resync;
@@ -96,6 +98,10 @@ void Synchronizer::resync() {
   saved_->archive = {};
   saved_->buffers.clear();
   saved_->joined = false;
+  if (const auto average = std::exchange(saved_->average, std::nullopt)) {
+    phase_ = Phase::close_round;
+    return node_.reopen(*average);
+  }
   is_ending_ = step_ >= run_.options.steps && !run_.options.endless;
   const bool logs = is_log_step() && logged_step_ != step_;
   phase_ = is_ending_ ? final_phase() : logs ? Phase::measure : Phase::batch;

@@ -200,7 +200,10 @@ std::string launched_command(const LaunchFlags& flags) {
 
 // Returns how to continue from this machine's mirror.
 std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options, int ranks, bool is_first) {
-  const std::string restore = "tacit restore " + shell_words(options.share);
+  const std::string mirror = process_environment()("TACIT_MIRROR").value_or("");
+  const std::string program =
+      mirror.empty() ? "tacit" : fmt::format("TACIT_MIRROR={} tacit", shell_quote(mirror));
+  const std::string restore = fmt::format("{} restore {}", program, shell_words(options.share));
   if (is_first) return "If a save has been interrupted, return to it with:\n  " + restore;
   --options.machines;
   options.min_machines = std::min(options.min_machines, options.machines);
@@ -210,8 +213,10 @@ std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options, int
     if (values == defaults.at(flag) && flag != "--nnodes") continue;
     for (const std::string& value : values) words.insert(words.end(), {flag, value});
   }
-  return fmt::format("If the first machine is lost, start a new job here:\n  {} && tacit launch {} {}",
-                     restore, shell_words(words), launched_command(flags));
+  if (flags.has("--log-dir")) words.insert(words.end(), {"--log-dir", flags.settings.log_directory});
+  if (flags.has("--state-location")) words.insert(words.end(), {"--state-location", flags.state_location});
+  return fmt::format("If the first machine is lost, start a new job here:\n  {} && {} launch {} {}", restore,
+                     program, shell_words(words), launched_command(flags));
 }
 
 // Prints a command without the secret in its arguments, which all local users could read.
@@ -254,7 +259,8 @@ int launch_job(const LaunchFlags& flags) {
         "--max-restarts");
   settings.ranks = count_ranks((flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine);
   settings.first = place.invitation;
-  settings.recovery_hint = recovery_hint(flags, options, settings.ranks, place.options.has_value());
+  settings.is_first = place.options.has_value();
+  settings.recovery_hint = recovery_hint(flags, options, settings.ranks, settings.is_first);
   return launch::launch(settings, *gateway, place.name);
 }
 

@@ -26,8 +26,9 @@ void restore(const RestoreFlags& flags) {
   if (!files)
     fail("restore: the mirror of {} has no {} checkpoint", names,
          flags.is_previous ? "previous" : "complete");
-  for (const std::filesystem::path& path : mirror.restore(*files))
-    fmt::print("Moved the existing files to {}\n", path.string());
+  mirror.restore(*files, [](const std::filesystem::path& place) {
+    fmt::print("Moved the existing files to {}\n", place.string());
+  });
   fmt::print("Restored {} as of {} ({:.1f} MB)\n", names, tcp::time_of(*files),
              1e-6 * static_cast<double>(tcp::size_of(*files)));
 }

@@ -30,12 +30,12 @@ class Launcher {
       failure = run_ranks(*roster);
       if (handle_signals(nullptr)) return finish(failure ? failure->code : 128 + stop_signal_);
       if (!failure) return finish(0);
-      offer_recovery();
       const int max_restarts = roster->options.max_restarts;
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
       const int spent = std::min(restarts, roster->machine(0).restarts);
-      if (failure->is_permanent || spent == max_restarts || gateway_.poll().stop)
-        return finish(failure->code);
+      const bool is_final = failure->is_permanent || spent == max_restarts || gateway_.poll().stop;
+      if (is_final || !settings_.is_first) offer_recovery();
+      if (is_final) return finish(failure->code);
       output_.log(restarts < max_restarts
                       ? fmt::format("restarting (restart {} of {})", restarts + 1, max_restarts)
                       : "this machine has no restarts left, and waits in case the whole job restarts");
@@ -50,11 +50,16 @@ class Launcher {
     while (!output_.empty() && !handle_signals(nullptr))
       wait_for({&signals_}, {&output_.out, &output_.err}, 1);
     gateway_.apply(settings_.ranks, restarts);
-    return gateway_.await([this](const auto& state) { return handle_signals(nullptr) || state.roster; })
-        .roster;
+    const auto has_ended = [this](const tcp::Gateway::State& state) {
+      if (!state.is_invited && !settings_.is_first) offer_recovery();
+      output_.err.flush();
+      return handle_signals(nullptr) || state.roster;
+    };
+    return gateway_.await(has_ended).roster;
   }
 
-  // Follows any failure, because the launcher may notice the loss of the first machine only after minutes.
+  // Another machine calls this after any failure, because it may notice the loss of the first only minutes
+  // later.
   void offer_recovery() {
     const std::string checkpoint = gateway_.poll().checkpoint;
     if (checkpoint.empty() || std::exchange(offered_checkpoint_, checkpoint) == checkpoint) return;

@@ -15,6 +15,7 @@ struct Settings {
   int ranks = 1;
   int respawns = 0;  // times that each failed rank is restarted to rejoin an elastic job
   tcp::Invitation first;
+  bool is_first = false;
   std::string recovery_hint;  // for a failure, if this machine has mirrored a checkpoint
   std::string run_id = "none";
   double grace_s = 5;          // from a failure to SIGTERM, and from there to SIGKILL

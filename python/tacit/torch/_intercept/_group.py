@@ -255,6 +255,8 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
         if _hook.site is not None:
             _refuse_hook(operation)
+        if self._usage.is_distributing:
+            required = self._ranks
         self._usage.count(operation, size_of(compared or own))
         timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
         own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0

@@ -54,7 +54,7 @@ def install(training: Training) -> None:
     _follow_timeouts(training)
     _refuse_exec()
     _confine_fsdp(training)
-    _save_first_site()
+    _save_first_site(training)
     _follow_optimizers(training)
     _show_shared_model(training)
     observe_steps(training)
@@ -311,8 +311,9 @@ def _follow_timeouts(training: Training) -> None:
         _backend_of(group).set_timeout(timeout)
         if (group or world) is (training.group or world):
             training.collectives.timeout_s = timeout.total_seconds()
+            within_s = training.collectives.survivors.timeout_within_site(timeout.total_seconds())
             for own in training.site_groups():
-                original(timeout, own)
+                original(datetime.timedelta(seconds=within_s), own)
 
     for module, name in ((dist, "set_timeout"), (_c10d, "set_timeout"), (_c10d, "_set_pg_timeout")):
         if hasattr(module, name):
@@ -380,16 +381,27 @@ def _confine_fsdp(training: Training) -> None:
         _refuse_sharding("FullyShardedDataParallel")
 
 
-def _save_first_site() -> None:
+def _save_first_site(training: Training) -> None:
     """Keep a distributed checkpoint from mixing the sites' tensors, which it assumes are equal."""
+    network = training.collectives.network
+    survivors = training.collectives.survivors
+    has_own_entries = False  # on a rank of another site, such as the state of its data loader
 
     @_wraps(DefaultSavePlanner, "create_global_plan")
     def _(original: _Function, planner: Any, all_plans: list[Any]) -> Any:
+        nonlocal has_own_entries
+        is_global = len(all_plans) == network.size
+        members = survivors.latest()
         writers: dict[object, int] = {}
         plans = []
         for rank, plan in enumerate(all_plans):
-            items = [item for item in plan.items if writers.setdefault(item.index, rank) == rank]
+            offered = plan.items if rank in members.ranks or not is_global else []
+            items = [item for item in offered if writers.setdefault(item.index, rank) == rank]
             plans.append(dataclasses.replace(plan, items=items))
+            has_own_entries |= is_global and bool(items) and network.site_of(rank) > 0
+        if has_own_entries:
+            subject = "a distributed checkpoint with entries for each rank"
+            survivors.require(range(network.size), members, subject)
         return original(planner, plans)
 
 

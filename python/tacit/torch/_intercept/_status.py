@@ -54,6 +54,7 @@ class _Sample(NamedTuple):
     others: Mapping[int, Pace]  # by the first rank of their site
     traffic: Traffic
     machine: MachineStatus
+    taken_s: float
 
 
 def describe_waits(own: Pace, others: Mapping[str, Pace]) -> str:
@@ -135,7 +136,9 @@ class Status:
         network = self._collectives.network
         if not (self._pace.steps and network.is_first_of_machine):
             return
-        status = network.job.status(self._summarize())
+        assert self._samples is not None
+        min_save_bytes = self._samples[1].traffic.gradient_bytes // 4  # float32 as 8 bits
+        status = network.job.status(self._summarize(), min_save_bytes)
         network.reserved_link = _MIRROR_SHARE if status.is_sending else 0
         if status.must_restart:
             reason = "the job restarts from its new checkpoint, to replace the lost machines"
@@ -150,6 +153,9 @@ class Status:
     def _take_sample(self) -> None:
         network = self._collectives.network
         others = dict(self._samples[1].others) if self._samples else {}
+        for lost in self._channels.keys() - network.job.members()["ranks"]:
+            self._channels.pop(lost).socket.close()
+            others.pop(lost, None)
         for peer, channel in self._channels.items():
             if not (channel.is_sending or channel.is_closed):
                 channel.post(self._pace)
@@ -161,11 +167,12 @@ class Status:
         machine = network.job.status()
         if len(network.machines) > 1:
             traffic = traffic._replace(bytes=machine.sent_bytes)
-        sample = _Sample(self._pace, others, traffic, machine)
+        sample = _Sample(self._pace, others, traffic, machine, time.monotonic())
         self._samples = self._samples[0] if self._samples else sample, sample
 
     def _print_lines(self) -> None:
         reported = None
+        steps = 0
         delay_s = FIRST_LINE_S
         while not self._is_closed.wait(delay_s):
             delay_s = INTERVAL_S
@@ -174,12 +181,12 @@ class Status:
             if reported and latest and latest.pace.steps > reported.pace.steps:
                 step = self._origin.steps + latest.pace.steps
                 count = latest.pace.steps - reported.pace.steps
-                display(
-                    f"step {step:,}: the last {count:,} took {self._describe(reported, latest)}"
-                )
+                text = self._describe(reported, latest)
+                display(f"step {step:,}: the last {count:,} took {text}")
                 reported = latest
-            elif not latest or self._pace.steps == latest.pace.steps:
+            elif self._pace.steps == steps:
                 display(self._describe_pause())
+            steps = self._pace.steps
 
     def _describe_pause(self) -> str:
         frame = sys._current_frames().get(threading.main_thread().ident or 0)
@@ -208,6 +215,6 @@ class Status:
         mirror = f". The mirror has the checkpoint of {checkpoint}" if checkpoint else ""
         return (
             f"{pace.time_s / pace.steps:.3g} s each. {sender} sent {sent / 1e6:,.2f} MB at "
-            f"{8e-6 * sent / pace.time_s:.3g} Mbit/s{share}. It waited "
+            f"{8e-6 * sent / (end.taken_s - begin.taken_s):.3g} Mbit/s{share}. It waited "
             f"{describe_waits(pace, others)}. Now {end.traffic.plan}{mirror}"
         )

@@ -61,7 +61,9 @@ class Training:
         self._own_steps: weakref.WeakKeyDictionary[Optimizer, int] = (
             weakref.WeakKeyDictionary()  # with the site's own gradients
         )
+        self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # their parameters
         self._parts: list[Part] = []
+        self._stepped: weakref.WeakSet[Part] = weakref.WeakSet()  # in `usage.step`
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
         self._closed_bytes = 0.0  # sent by earlier parts
@@ -78,7 +80,8 @@ class Training:
         """Those of this site. The first use after `init_process_group` is collective."""
         world = dist.distributed_c10d._get_default_group()
         if world not in self._ranks:
-            self._ranks[world] = Ranks(self.collectives.network.sites, self.collectives.timeout_s)
+            timeout_s = self.collectives.survivors.timeout_within_site(self.collectives.timeout_s)
+            self._ranks[world] = Ranks(self.collectives.network.sites, timeout_s)
         return self._ranks[world]
 
     def site_groups(self) -> list[Any]:
@@ -183,12 +186,14 @@ class Training:
             if model.features:
                 self._require_all_ranks(f"the loss over gathered features ({model.features})")
         self._weights = self.usage.weights
+        self.usage.is_distributing = optimizer in self._dividing
         wrapped = self._wrapped_parts()
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage != Stage.IDLE or part in wrapped:
                 part.before_step()
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self.usage.is_distributing = False
         if self._backward_passes and not (self._parts or self.usage.step):
             self._unattached_steps += 1
             if not self._models or self._unattached_steps > _MAX_PARTS:
@@ -201,7 +206,7 @@ class Training:
                 continue
             self.checks.compare_options(optimizer)  # it may replace the part's first optimizer
             has_own_gradients = part.stage != Stage.AVERAGED
-            self._check_division(has_own_gradients)
+            self._check_division(optimizer, has_own_gradients)
             part.after_step(optimizer)
             if has_own_gradients:
                 self._own_steps[optimizer] = self._own_steps.get(optimizer, 0) + 1
@@ -211,10 +216,7 @@ class Training:
                 if owner is part:
                     buffers.after_step()
             self._step_begin_s = time.monotonic()
-            if part is self._parts[0]:
-                self.usage.step += 1
-                if self._status:
-                    self._status.after_step(self.usage.step)
+            self._count_step(part)
 
     def synchronizes(self, optimizer: Optimizer) -> bool:
         return bool(self._parts_of(optimized_parameters(optimizer)))
@@ -305,6 +307,15 @@ class Training:
             status.close()
         while self._parts:
             self._remove(self._parts[-1])
+
+    def _count_step(self, part: Part) -> None:
+        """Count the steps of several optimizers as one, until one of them takes another."""
+        if part in self._stepped or not self._stepped:
+            self._stepped.clear()
+            self.usage.step += 1
+            if self._status:
+                self._status.after_step(self.usage.step)
+        self._stepped.add(part)
 
     def _read_traffic(self) -> Traffic:
         """Return the last known values if the sessions have ended or failed."""
@@ -407,7 +418,7 @@ class Training:
             copy_weights(self.collectives, [p for model in models for p in model.frozen])
         return is_needed
 
-    def _check_division(self, has_own_gradients: bool) -> None:
+    def _check_division(self, optimizer: Optimizer, has_own_gradients: bool) -> None:
         """If ranks have divided the optimizer's step, raise an error unless that is sound."""
         if self.usage.weights is self._weights:
             return
@@ -417,6 +428,7 @@ class Training:
                 f"({self.usage.weights}), so each would be trained on one site's data alone. Use "
                 "an optimizer in which each rank updates all parameters, or --method parallel"
             )
+        self._dividing.add(optimizer)
         self._require_all_ranks(f"an optimizer that divides the parameters ({self.usage.weights})")
 
     def _require_all_ranks(self, subject: str) -> None:
@@ -443,6 +455,7 @@ class Training:
 
     def _remove(self, part: Part) -> None:
         self._parts.remove(part)
+        self._stepped.discard(part)
         part.close()
         for module in [key for key, (owner, _) in self._buffers.items() if owner is part]:
             self._buffers.pop(module)[1].close()

@@ -172,11 +172,11 @@ class Collectives:
                 return call._replace(generation=members.generation), combine(parts)
 
             name = f"{_lane_of(call)} {call.group}"
-            call, result = self.survivors.agree(name, list(sizes), attempt)
+            call, result = self.survivors.agree(name, list(sizes), attempt, context.timeout_s)
             self._exchange(context._replace(call=call), result, followers, [])
         else:
-            if network.settings.min_nodes:  # the head may wait that long for each other machine
-                context = context._replace(timeout_s=len(network.machines) * context.timeout_s)
+            timeout_s = self.survivors.timeout_within_site(context.timeout_s)
+            context = context._replace(timeout_s=timeout_s)
             [(call, result)] = self._exchange(context, own, [head], [head])
         if self._recording.generations is not None:
             self._recording.generations.add(call.generation)
@@ -330,6 +330,7 @@ class Usage:
         parameters: The number of trained parameters.
         features: The latest gather of a floating-point matrix, which may hold activations.
         weights: The latest collective that may have distributed a rank's own weights.
+        is_distributing: Whether an optimizer that divides the parameters is in its step.
     """
 
     def __init__(self, warns: bool) -> None:
@@ -340,6 +341,7 @@ class Usage:
         self.parameters = 0
         self.features: Transfer | None = None
         self.weights: Transfer | None = None
+        self.is_distributing = False
 
     def note_distribution(self, operation: str, tensor: torch.Tensor) -> None:
         """Note a collective that gives other ranks this one's tensor, instead of reducing it."""

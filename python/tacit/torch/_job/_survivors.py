@@ -45,6 +45,7 @@ class Survivors:
         name: str,
         ranks: Sequence[int],
         attempt: Callable[[Members], _Result],
+        timeout_s: float,
         poll: Callable[[], None] = lambda: None,
     ) -> _Result:
         """Repeat an attempt until it has succeeded on all of `ranks` that remain.
@@ -56,6 +57,7 @@ class Survivors:
             name: Differs from those of concurrent operations.
             ranks: Those that make this call.
             attempt: Runs the operation among some members.
+            timeout_s: That of the attempt's waits.
             poll: Is called while this rank waits for the others.
         """
         job = self._network.job
@@ -65,7 +67,8 @@ class Survivors:
             members = self.latest()
             try:
                 result = attempt(members)
-                job.vote(members.generation, name, len(members.ranks.intersection(ranks)))
+                voters = sorted(members.ranks.intersection(ranks))
+                job.vote(members.generation, name, voters, timeout_s)
             except _Interrupted:
                 pass
             with self._network.noting_failure():
@@ -83,13 +86,17 @@ class Survivors:
         """End an attempt after a timeout or a lost connection. Outside of one, raise an error."""
         network = self._network
         if members is not None and network.settings.min_nodes:
-            network.job.report(
-                members.generation, peer, str(timeout or "its connection has failed")
-            )
+            reason = str(timeout or "its connection has failed")
+            network.job.report(members.generation, peer, reason, is_late=timeout is not None)
             raise _Interrupted
         if timeout:
             raise timeout
         network.raise_lost(peer)
+
+    def timeout_within_site(self, timeout_s: float) -> float:
+        """Return how long a site's ranks wait for the first, which may outwait other machines."""
+        network = self._network
+        return timeout_s * (2 * len(network.machines) if network.settings.min_nodes else 1)
 
     def require(self, ranks: Sequence[int], members: Members, subject: str) -> None:
         """Raise PeerLostError if one of the ranks has been lost."""
@@ -106,10 +113,12 @@ class Survivors:
         self._reason = latest["reason"]
         if not network.is_first_of_machine:
             return
-        machines = sum(ranks[0] in self._members.ranks for ranks in network.machines)
+        lost = [ranks[0] for ranks in network.machines if ranks[0] not in self._members.ranks]
+        total = len(network.machines)
         warn(
-            f"{self._reason}. {machines} of {len(network.machines)} machines continue. Until the "
-            f"job restarts, the data of {network.size - len(self._members.ranks)} of its "
-            f"{network.size} ranks is not trained on, and gathered metrics are estimates, because "
-            "other ranks' values stand in for theirs"
+            f"{self._reason}. {total - len(lost)} of {total} machines continue, without that of "
+            f"{' and '.join(map(network.name, lost))}. Until the job restarts, the data of "
+            f"{network.size - len(self._members.ranks)} of its {network.size} ranks is not trained "
+            "on. Other ranks' values stand in for theirs, so gathered metrics are estimates, and "
+            "gathered state in a checkpoint has duplicates"
         )

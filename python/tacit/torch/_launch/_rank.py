@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from ..._errors import ConfigError, Error, PeerLostError, inform
+from ..._errors import ConfigError, Error, PeerLostError, inform, warn
 from .._intercept._patches import install
 from .._intercept._startup import sitecustomize as children
 from .._intercept._training import Training
@@ -151,6 +151,8 @@ def _introduce(network: Network) -> None:
         return
     if len(network.sites) == 1:
         inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")
+        if network.settings.share and len(network.machines) > 1:
+            warn("in a job with one site, --share copies files before a start, but has no mirror")
         return
     inform(
         f"this is site {network.site} of {len(network.sites)}, with "

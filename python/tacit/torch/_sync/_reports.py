@@ -38,7 +38,7 @@ class Reports:
         leaders = [ranks[0] for ranks in self._collectives.network.sites]
         begin_s = time.monotonic()
         members = self._collectives.survivors.agree(
-            self._purpose, leaders, self._await_reports, self._poll
+            self._purpose, leaders, self._await_reports, self._collectives.timeout_s, self._poll
         )
         self._collectives.waits.rounds_s += time.monotonic() - begin_s
         for lost in self._channels.keys() - members.ranks:

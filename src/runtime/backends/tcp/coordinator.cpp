@@ -315,17 +315,18 @@ void Coordinator::report(const FailureReport& failure, int reporter) {
   if (earlier || (std::exchange(failure_reported_, true) && !failure.certain)) return;
   constexpr double report_delay_s = 0.5;
   report_timer_ = loop_.after(failure.certain ? 0 : report_delay_s, [this, failure, reporter] {
-    continue_without(ranks_to_evict(failure.failed_rank, reporter),
+    continue_without(ranks_to_evict(failure, reporter),
                      fmt::format("{}: {}, as reported by {}", members_.describe_rank(failure.failed_rank),
                                  failure.message, members_.describe_rank(reporter)),
                      last_status_suffix({failure.failed_rank}));
   });
 }
 
-std::vector<int> Coordinator::ranks_to_evict(int suspect, int reporter) {
+std::vector<int> Coordinator::ranks_to_evict(const FailureReport& failure, int reporter) {
+  const int suspect = failure.failed_rank;
   constexpr double window_s = 60;  // outlasts a failed dial
   const bool is_essential = policy_.roster && policy_.roster->survivors({members_.rank()}, {suspect}).empty();
-  if (is_essential) return {reporter};
+  if (is_essential && failure.kind != ErrorKind::timeout) return {reporter};  // they cannot reach each other
   RankState& peer = state(suspect);
   peer.reports =
       loop_.now() - std::exchange(peer.reported_at_s, loop_.now()) < window_s ? peer.reports + 1 : 1;
@@ -406,17 +407,30 @@ void Coordinator::evict(const std::vector<int>& ranks, const std::string& reason
 // Each voter receives the commit before any later generation, on the same connection.
 void Coordinator::count_vote(int rank, const Vote& vote) {
   if (vote.generation != generation_ || members_.failure()) return;
-  std::vector<int>& voters = voters_[vote.ballot];
-  voters.push_back(rank);
-  if (voters.size() < vote.voters) return;
-  for (const int voter : voters) {
+  for (const int voter : vote.voters) check_rank(voter);
+  const auto [found, is_first] = ballots_.try_emplace(vote.ballot, Ballot{vote.voters, {}});
+  std::vector<int>& missing = found->second.missing;
+  if (is_first) {  // a rank whose script hangs still sends heartbeats, and no peer may be waiting for its
+                   // data
+    found->second.deadline = loop_.after(vote.timeout_s, [this, &missing, timeout_s = vote.timeout_s] {
+      loop_.post([this, late = missing, timeout_s, generation = generation_] {
+        if (generation != generation_) return;
+        continue_without(late,
+                         fmt::format("{} has fallen {:g} s behind the other sites", name_of(late), timeout_s),
+                         "", ErrorKind::timeout);
+      });
+    });
+  }
+  std::erase(missing, rank);
+  if (!missing.empty()) return;
+  for (const int voter : vote.voters) {
     if (voter == members_.rank()) {
       members_.commit(vote.ballot);
     } else {
       state(voter).channel->send(MessageType::commit, pack(vote.ballot));
     }
   }
-  voters_.erase(vote.ballot);
+  ballots_.erase(found);
 }
 
 void Coordinator::start_generation(const Generation& next) {
@@ -424,7 +438,7 @@ void Coordinator::start_generation(const Generation& next) {
   if (pending_result_) deliver_result(*std::exchange(pending_result_, {}));
   generation_ = next.number;
   succession_ = next.members;
-  voters_.clear();
+  ballots_.clear();
   const std::string response = pack(members_.join_response());
   for (const RankInfo& info : next.joined) {
     RankState& joining_rank = state(info.rank);

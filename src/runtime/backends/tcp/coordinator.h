@@ -49,9 +49,14 @@ class Coordinator final : public ControlEndpoint {
   [[nodiscard]] bool is_drained() const override;
   void tick() override;
 
+  struct Ballot {
+    std::vector<int> missing;  // voters
+    Timer deadline;
+  };
+
   void await_members();
   [[nodiscard]] bool is_quorum(const std::vector<int>& ranks) const;
-  [[nodiscard]] std::vector<int> ranks_to_evict(int suspect, int reporter);
+  [[nodiscard]] std::vector<int> ranks_to_evict(const FailureReport& failure, int reporter);
   void drop(int rank);
   [[nodiscard]] std::string rejection_reason(const AuthenticatedPeer& peer) const;
   [[nodiscard]] bool is_alive(int rank) const;
@@ -85,8 +90,8 @@ class Coordinator final : public ControlEndpoint {
   bool assembled_ = false, goodbye_sent_ = false, failure_reported_ = false, send_all_members_ = false,
        retired_ = false;
   std::uint32_t generation_ = 1;
-  std::uint64_t completed_ = 0;                       // the last completed round
-  std::map<std::uint64_t, std::vector<int>> voters_;  // by ballot, in this generation
+  std::uint64_t completed_ = 0;              // the last completed round
+  std::map<std::uint64_t, Ballot> ballots_;  // of this generation
   std::string recovery_reason_;
   double recovery_start_s_ = 0;
   const std::function<void(std::vector<int> absent)> probe_;

@@ -316,9 +316,12 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       status.error = state.error;
     }
     if (share_server_) {
-      const bool has_just_saved = progress && !state_.summary.empty() && share_server_->on_step();
       status.is_sending = share_server_->is_sending();
-      status.must_restart = has_just_saved && registrar_->can_replace(progress->lost_machines);
+      if (progress && !state_.summary.empty() && share_server_->on_step(progress->min_save_bytes)) {
+        status.must_restart = registrar_->can_replace(progress->lost_machines, [this](std::uint64_t machine) {
+          return share_server_->is_prepared(machine);
+        });
+      }
     }
     return status;
   }
@@ -347,7 +350,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     if (!share_server_) return;
     const auto [inner, outer] = make_socket_pair();
     router_.splice(std::move(peer.stream), inner, settings_.options->mbit);
-    share_server_->serve(outer);
+    share_server_->serve(peer.hello.incarnation, outer);
   }
 
   const GatewaySettings settings_;

@@ -28,6 +28,7 @@ struct MachineStatus {
 
 // What the first rank of a machine reports about its training. Its memory layout is the wire format.
 struct Progress {
+  std::uint64_t min_save_bytes = 0;
   std::int32_t lost_machines = 0;
   std::array<char, 1020> summary{};  // ends with a zero; empty once the rank has printed it
 };

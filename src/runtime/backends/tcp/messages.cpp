@@ -65,7 +65,7 @@ std::size_t max_message_bytes(MessageType type) {
     case MessageType::failed: return std::size_t{1} << 16;
     case MessageType::launcher:
     case MessageType::members: return std::size_t{1} << 24;
-    case MessageType::vote: return sizeof(Vote);
+    case MessageType::vote: return std::size_t{1} << 20;
     case MessageType::commit: return sizeof(Vote::ballot);
     case MessageType::bye: break;
   }

@@ -74,8 +74,9 @@ struct FailureReport {
 struct Vote {
   std::uint64_t ballot = 0;  // identifies the operation
   std::uint32_t generation = 0;
-  std::uint32_t voters = 0;  // their number
-  auto fields() { return std::tie(ballot, generation, voters); }
+  std::vector<int> voters = {};
+  double timeout_s = 0;  // for the other votes, after which the coordinator drops the ranks that owe one
+  auto fields() { return std::tie(ballot, generation, voters, timeout_s); }
 };
 
 struct StatusReport {

@@ -31,9 +31,9 @@ void Registrar::stop(const std::string& reason) {
   for (Client& client : clients_) send(client, {LauncherMessage::Kind::stop, reason});
 }
 
-bool Registrar::can_replace(int lost_machines) const {
-  const auto applicants =
-      std::ranges::count_if(clients_, [](const Client& one) { return one.application.has_value(); });
+bool Registrar::can_replace(int lost_machines, const std::function<bool(std::uint64_t)>& is_prepared) const {
+  const auto applicants = std::ranges::count_if(
+      clients_, [&](const Client& one) { return one.application && is_prepared(one.application->id); });
   return restarts_for_replacements() && lost_machines > 0 && applicants >= lost_machines;
 }
 

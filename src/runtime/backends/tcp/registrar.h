@@ -20,8 +20,10 @@ class Registrar {
   // Notes that the ranks of this start have joined a Job, whose coordinator then decides which failures end
   // it.
   void on_ranks_joined() { tolerates_failures_ = options_.min_machines > 0; }
-  // Returns whether machines have been lost, and a restart could begin at once with others in their place.
-  [[nodiscard]] bool can_replace(int lost_machines) const;
+  // Returns whether machines have been lost, and a restart could begin at once with prepared ones in their
+  // place.
+  [[nodiscard]] bool can_replace(int lost_machines,
+                                 const std::function<bool(std::uint64_t machine)>& is_prepared) const;
   // Tells the other machines that no further start follows. `reason` is empty after a success.
   void stop(const std::string& reason);
   // Return whether any other machine still runs ranks, or is still connected.

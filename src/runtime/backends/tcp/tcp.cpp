@@ -84,8 +84,8 @@ class TcpBackend final : public ProcessBackend,
   Outcome await_outcome(const Vote& vote, double seconds) override {
     return members_.await_outcome(vote, seconds);
   }
-  void report(int peer, std::uint32_t generation, const std::string& reason) override {
-    control_plane_.control()->fail(peer, reason, epoch_base(generation));
+  void report(int peer, std::uint32_t generation, const std::string& reason, ErrorKind kind) override {
+    control_plane_.control()->fail(peer, reason, epoch_base(generation), kind);
   }
 
  private:
@@ -494,9 +494,10 @@ void TcpBackend::dial_channel(ConnectionKind purpose, int peer, const Hash& key,
 
 }  // namespace
 
-Vote make_vote(const std::string& name, std::uint32_t generation, std::size_t voters) {
+Vote make_vote(const std::string& name, std::uint32_t generation, std::vector<int> voters, double timeout_s) {
   const Hash hash = sha256(fmt::format("{} {}", generation, name));
-  return {load_value<std::uint64_t>(hash, 0), generation, static_cast<std::uint32_t>(voters)};
+  return {load_value<std::uint64_t>(hash, 0), generation, std::move(voters),
+          std::min(2 * timeout_s, forever_s)};
 }
 
 std::unique_ptr<Job> join_job(const JobSettings& settings) {

@@ -63,11 +63,13 @@ class Job {
   virtual void vote(const Vote& vote) = 0;
   virtual Outcome await_outcome(const Vote& vote, double seconds) = 0;
   // Reports a peer that this rank cannot reach. A later generation follows, unless the job fails.
-  virtual void report(int peer, std::uint32_t generation, const std::string& reason) = 0;
+  virtual void report(int peer, std::uint32_t generation, const std::string& reason, ErrorKind kind) = 0;
 };
 
-// Returns the vote for the operation with this name in a generation.
-Vote make_vote(const std::string& name, std::uint32_t generation, std::size_t voters);
+// Returns the vote for the operation with this name in a generation. `timeout_s` is that of the voters' waits
+// for each other. Those expire before the vote does, because their reports tell a slow rank from its peers.
+Vote make_vote(const std::string& name, std::uint32_t generation, std::vector<int> voters = {},
+               double timeout_s = 0);
 
 // Collective: connects the ranks.
 std::unique_ptr<Job> join_job(const JobSettings& settings);

@@ -2,9 +2,12 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
+#include <linux/magic.h>
 #include <openssl/evp.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <condition_variable>
 #include <csignal>
@@ -80,8 +83,14 @@ std::string digest_of(const std::filesystem::path& path, std::uint64_t size, con
 }
 
 // The kernel refuses a read lease on such a file. A writer that arrives during the lease causes a signal,
-// which is therefore one that processes ignore.
+// which is therefore one that processes ignore. Network file systems also refuse leases for other reasons.
 bool has_writer(const std::filesystem::path& path) {
+  constexpr std::array<std::uint32_t, 3> network_types = {NFS_SUPER_MAGIC, 0xFF534D42,
+                                                          0xFE534D42};  // and SMB
+  struct statfs system {};
+  if (statfs(path.c_str(), &system) != 0 ||
+      std::ranges::count(network_types, static_cast<std::uint32_t>(system.f_type)) > 0)
+    return false;
   const int file = open(path.c_str(), O_RDONLY | O_NONBLOCK | O_CLOEXEC);
   if (file < 0) return false;
   fcntl(file, F_SETSIG, SIGURG);

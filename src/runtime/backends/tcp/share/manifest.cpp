@@ -1,5 +1,6 @@
 #include "backends/tcp/share/manifest.h"
 
+#include <fnmatch.h>
 #include <sys/stat.h>
 
 #include <algorithm>
@@ -71,6 +72,13 @@ class Scanner {
 
 }  // namespace
 
+bool Entry::is_log() const {
+  constexpr std::array patterns = {"*.log",   "*.out",           "*.err",   "*.csv",     "*.csv.partial",
+                                   "*.jsonl", "*.jsonl.partial", "*.wandb", "*log*.txt", "*tfevents*"};
+  const std::string own = fs::path(name).filename();
+  return std::ranges::any_of(patterns, [&](const char* one) { return fnmatch(one, own.c_str(), 0) == 0; });
+}
+
 fs::path Entry::path(const Roots& roots) const {
   return name.empty() ? roots.at(root) : roots.at(root) / name;
 }
@@ -88,6 +96,11 @@ Manifest scan(const Roots& roots) {
   Manifest files;
   for (std::uint32_t root = 0; root < roots.size(); ++root) Scanner(root, files).visit(roots[root], "");
   std::ranges::sort(files);
+  return files;
+}
+
+Manifest without_logs(Manifest files) {
+  std::erase_if(files, std::mem_fn(&Entry::is_log));
   return files;
 }
 
@@ -126,7 +139,7 @@ std::uint64_t size_of(const Manifest& files) {
 
 std::string time_of(const Manifest& files) {
   std::time_t seconds = 0;
-  for (const Entry& file : files) seconds = std::max(seconds, file.modified_ns / 1'000'000'000);
+  for (const Entry& file : without_logs(files)) seconds = std::max(seconds, file.modified_ns / 1'000'000'000);
   std::tm local{};
   localtime_r(&seconds, &local);
   std::array<char, 32> text{};

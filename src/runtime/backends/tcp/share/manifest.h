@@ -24,6 +24,8 @@ struct Entry {
   std::string digest = {};  // empty until the file has been read
 
   [[nodiscard]] bool is_file() const { return link.empty(); }
+  // Returns whether scripts append to such a file throughout training, so that it never seems complete.
+  [[nodiscard]] bool is_log() const;
   [[nodiscard]] std::filesystem::path path(const Roots& roots) const;
   auto fields() { return std::tie(root, name, link, size, modified_ns, mode, digest); }
   auto operator<=>(const Entry&) const = default;
@@ -40,6 +42,8 @@ Roots make_roots(const std::vector<std::string>& paths);
 // Lists the files without their digests. Follows all links that are not entries.
 Manifest scan(const Roots& roots);
 
+Manifest without_logs(Manifest files);
+
 // Copies the digests of the files that have not been modified since `known`.
 void reuse_digests(Manifest& files, const Manifest& known);
 
@@ -51,7 +55,7 @@ std::string id_of(const Manifest& files);
 
 std::uint64_t size_of(const Manifest& files);
 
-// Returns the local time of the latest modification, such as "2027-01-06 14:05:09".
+// Returns the local time of the latest modification but that of a log, such as "2027-01-06 14:05:09".
 std::string time_of(const Manifest& files);
 
 }  // namespace tacit::tcp

@@ -39,31 +39,46 @@ bool is_root_link(const Entry& entry) {
   return !entry.is_file() && entry.name.empty();
 }
 
-// Throws Error if a link would lead a write out of the entry's root.
+// Throws Error if a link would redirect a write, perhaps out of the entry's root.
 void check_containment(const Entry& entry, const Roots& roots) {
-  if (entry.name.empty()) return;
-  const fs::path parent = entry.path(roots).parent_path();
-  const fs::path relative =
-      fs::weakly_canonical(parent).lexically_relative(fs::weakly_canonical(roots[entry.root]));
-  if (*relative.begin() == "..")
-    fail("{} is a link out of the shared path, and its files differ from the first machine's; remove it",
-         parent.string());
+  fs::path path = roots[entry.root];
+  for (const fs::path& name : fs::path(entry.name).parent_path()) {
+    path /= name;
+    if (fs::is_symlink(path))
+      fail("{} is a link, and its files differ from the first machine's; remove it", path.string());
+  }
 }
 
-fs::path unused_name(const fs::path& path) {
+// Moves a root, or else the content of a directory, which may be a mount point. Returns the new place.
+std::optional<fs::path> move_aside(const fs::path& root, bool moves_content) {
+  std::vector<fs::path> paths;
+  if (moves_content) {
+    for (const fs::path& path : fs::directory_iterator(root)) {
+      if (!path.filename().native().starts_with(private_prefix)) paths.push_back(path);
+    }
+  } else {
+    for (const fs::path& path : {root, private_target(root)}) {
+      if (fs::exists(fs::symlink_status(path))) paths.push_back(path);
+    }
+  }
+  if (paths.empty()) return std::nullopt;
   for (int number = 1;; ++number) {
-    fs::path name = fmt::format("{}.old{}", path.string(), number);
-    if (!fs::exists(fs::symlink_status(name))) return name;
+    const fs::path place = paths.front().parent_path() / fmt::format("{}old{}", private_prefix, number);
+    if (!fs::create_directory(place)) continue;
+    for (const fs::path& path : paths) fs::rename(path, place / path.filename());
+    return place;
   }
 }
 
 }  // namespace
 
+// The default directory may move with the job's. Several jobs may share another one.
 fs::path mirror_directory(const std::vector<std::string>& paths) {
+  const std::string chosen = process_environment()("TACIT_MIRROR").value_or("");
   std::string names;
-  for (const std::string& path : paths) names += (fs::path(path) / "").lexically_normal().string() + '\n';
-  const std::string parent = process_environment()("TACIT_MIRROR").value_or("");
-  return fs::absolute(parent.empty() ? fmt::format("{}mirror", private_prefix) : parent) /
+  for (const fs::path& root : make_roots(paths))
+    names += (chosen.empty() ? root.lexically_relative(fs::current_path()) : root).string() + '\n';
+  return fs::absolute(chosen.empty() ? fmt::format("{}mirror", private_prefix) : chosen) /
          fmt::format("{}{:016x}", private_prefix, fnv1a(names));
 }
 
@@ -160,13 +175,13 @@ void Mirror::receive(const Entry& file, const Source& source) {
   });
   if (digester.finish() == file.digest) return copy.replace(object(directory_, file));
   fs::remove(partial(file));
-  fail<ErrorKind::peer_lost>("the copy of {} has the wrong checksum", file.path(roots_).string());
+  fail<ErrorKind::io>("the copy of {} has the wrong checksum", file.path(roots_).string());
 }
 
 // `latest` is copied instead of renamed, so that it exists at all times.
-void Mirror::commit(const Manifest& files) {
+void Mirror::commit(const Manifest& files, bool is_new_save) {
   const std::optional<Manifest> latest = manifest(Version::latest);
-  if (latest == files || manifest(Version::previous) == files) return;
+  if (latest == files) return;
   for (const Entry& file : files) {
     if (file.is_file() && !fs::exists(object(directory_, file)))
       fail<ErrorKind::io>("the copy of {} has been deleted from {}", file.path(roots_).string(),
@@ -177,14 +192,17 @@ void Mirror::commit(const Manifest& files) {
     file.write(pack(content));
     file.replace(path_of(version));
   };
-  if (latest) write(*latest, Version::previous);
+  if (latest && is_new_save) write(*latest, Version::previous);
   write(files, Version::latest);
 }
 
 void Mirror::install(const Manifest& files, const std::function<void(const Manifest&)>& fetch) {
   const auto find_outdated = [&](const Roots& roots) {
     Manifest result = files;
-    std::erase_if(result, [&](const Entry& entry) { return is_installed(entry, roots); });
+    std::erase_if(result, [&](const Entry& entry) {
+      const bool is_own_log = entry.is_log() && has_writer(entry.path(roots));
+      return is_own_log || is_installed(entry, roots);
+    });
     return result;
   };
   Manifest outdated = find_outdated(roots_);
@@ -211,28 +229,17 @@ void Mirror::install(const Manifest& files, const std::function<void(const Manif
 }
 
 // Files that remained might be parts of a later checkpoint, from which the script would try to resume.
-std::vector<fs::path> Mirror::restore(const Manifest& files) {
+void Mirror::restore(const Manifest& files, const std::function<void(const fs::path&)>& on_moved) {
   for (const Entry& file : files) {
     if (file.is_file()) verify_object(file, digest_of(object(directory_, file), file.size, stop_));
   }
-  for (std::uint32_t index = 0; fs::path & root : roots_) {
-    const bool is_link = std::ranges::count(files, Entry{index++, "", "."}) > 0;
-    if (!is_link && fs::is_directory(root)) root = fs::canonical(root);
-    if (*fs::canonical(directory_).lexically_relative(root).begin() != "..")
-      fail("{} contains the mirror, so restore it in another directory, with TACIT_MIRROR={}", root.string(),
-           directory_.parent_path().string());
-  }
-  std::vector<fs::path> moved;
-  for (const fs::path& root : roots_) {
-    const fs::file_status status = fs::symlink_status(root);
-    if (!fs::exists(status) || (fs::is_directory(status) && fs::is_empty(root))) continue;
-    std::error_code error;
-    fs::rename(root, moved.emplace_back(unused_name(root)), error);
-    if (error)
-      fail<ErrorKind::io>("cannot rename {}: {}; move its files away", root.string(), error.message());
+  commit(files, true);
+  for (std::uint32_t index = 0; index < roots_.size(); ++index) {
+    const bool is_link = std::ranges::count(files, Entry{index, "", "."}) > 0;
+    if (const auto place = move_aside(roots_[index], !is_link && fs::is_directory(roots_[index])))
+      on_moved(*place);
   }
   install(files, [](const Manifest&) {});
-  return moved;
 }
 
 fs::path Mirror::path_of(Version version) const {
@@ -247,13 +254,15 @@ std::uint64_t Mirror::received_bytes(const Entry& file) const {
   return fs::exists(partial(file)) ? std::min<std::uint64_t>(fs::file_size(partial(file)), file.size) : 0;
 }
 
+// On shared storage, a log may have grown since it was listed.
 bool Mirror::is_installed(const Entry& entry, const Roots& roots) const {
   const fs::path path = entry.path(roots);
   std::error_code error;
   if (!entry.is_file())
     return is_root_link(entry) || fs::equivalent(path, roots[entry.root] / entry.link, error);
-  return fs::file_size(path, error) == entry.size && !error &&
-         digest_of(path, entry.size, stop_) == entry.digest;
+  const std::uint64_t size = fs::file_size(path, error);
+  const bool may_match = !error && (entry.is_log() ? size >= entry.size : size == entry.size);
+  return may_match && digest_of(path, entry.size, stop_) == entry.digest;
 }
 
 void Mirror::write_file(const Entry& file, const Roots& roots) {

@@ -45,13 +45,14 @@ class Mirror {
   void import_identical(const Manifest& files);
   // Gives a file its object, unless it has one. Continues an interrupted copy, and verifies the result.
   void receive(const Entry& file, const Source& source);
-  // Makes the files the latest checkpoint, unless they are one already.
-  void commit(const Manifest& files);
+  // Makes the files the latest checkpoint. After a new save, the one that they replace becomes the previous.
+  void commit(const Manifest& files, bool is_new_save);
 
   // Writes those entries to the roots that differ there. `fetch` must first give their files objects.
   void install(const Manifest& files, const std::function<void(const Manifest&)>& fetch);
-  // Replaces the roots with a checkpoint. Returns the new paths of what they contained.
-  std::vector<std::filesystem::path> restore(const Manifest& files);
+  // Verifies a checkpoint, makes it the latest, and replaces the roots with it. `on_moved` first receives
+  // the new places of their files.
+  void restore(const Manifest& files, const std::function<void(const std::filesystem::path&)>& on_moved);
 
  private:
   [[nodiscard]] std::filesystem::path path_of(Version version) const;
@@ -64,7 +65,7 @@ class Mirror {
   void verify_object(const Entry& file, const std::string& digest);
 
   const std::filesystem::path directory_;
-  Roots roots_;
+  const Roots roots_;
   const std::stop_token stop_;
   const File lock_;
 };

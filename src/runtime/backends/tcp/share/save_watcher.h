@@ -5,9 +5,6 @@
 
 namespace tacit::tcp {
 
-// Removes the files that scripts append to throughout training, and which therefore never seem complete.
-Manifest without_logs(Manifest files);
-
 // Has no clock or thread, and reads no file.
 class SaveWatcher {
  public:

@@ -53,7 +53,8 @@ void ShareClient::run(const std::stop_token& stop) {
 }
 
 void ShareClient::copy_current_files(const ShareConnection& server, const std::stop_token& stop) {
-  const Manifest files = request(server, {.kind = ShareRequest::current_files});
+  const Manifest files = request(server, {.kind = ShareRequest::current_files}).files;
+  if (without_logs(files).empty()) warn_of_earlier_checkpoint(stop);
   if (!files.empty()) {
     Mirror mirror(directory_, roots_, stop);
     mirror.install(
@@ -63,30 +64,42 @@ void ShareClient::copy_current_files(const ShareConnection& server, const std::s
   state_.is_starting = false;
 }
 
+void ShareClient::warn_of_earlier_checkpoint(const std::stop_token& stop) const {
+  if (!std::filesystem::exists(directory_)) return;
+  if (const auto files = Mirror(directory_, roots_, stop).manifest(Mirror::Version::latest)) {
+    notify_(fmt::format(
+        "the first machine has no checkpoint, but this one's mirror has that of {}. To resume from it, stop "
+        "the job before it saves, run `tacit restore` here, and make this machine the first",
+        time_of(*files)));
+  }
+}
+
 void ShareClient::follow_checkpoints(const ShareConnection& server, const std::stop_token& stop) {
   constexpr double interval_s = 0.5;
   do {
-    const Manifest files = request(server, {.kind = ShareRequest::checkpoint, .digest = mirrored_id_});
+    const Offer offer = request(server, {.kind = ShareRequest::checkpoint, .digest = mirrored_id_});
+    const Manifest& files = offer.files;
     if (files.empty()) continue;
     Mirror mirror(directory_, roots_, stop);
     mirror.reserve(files, {});
     mirror.import_identical(files);
     // A bar would disturb the script's output.
     download(server, mirror, files, has_started_ ? "" : "mirroring " + names_);
-    mirror.commit(files);
+    mirror.commit(files, mirrored_id_.empty() || offer.saves != mirrored_saves_);
     mirror.collect({});
     mirrored_id_ = id_of(files);
+    mirrored_saves_ = offer.saves;
     const std::lock_guard lock(mutex_);
     state_.checkpoint = time_of(files);
   } while (sleep_unless_stopped(interval_s, stop));
 }
 
-Manifest ShareClient::request(const ShareConnection& server, const ShareRequest& request) const {
+Offer ShareClient::request(const ShareConnection& server, const ShareRequest& request) const {
   server.send(request);
   auto offer = server.receive<Offer>();
   if (!offer.error.empty()) fail("on the first machine, {}", offer.error);
   validate(offer.files, roots_);
-  return std::move(offer.files);
+  return offer;
 }
 
 void ShareClient::download(const ShareConnection& server, Mirror& mirror, const Manifest& files,

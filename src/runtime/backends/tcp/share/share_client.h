@@ -30,8 +30,9 @@ class ShareClient {
  private:
   void run(const std::stop_token& stop);
   void copy_current_files(const ShareConnection& server, const std::stop_token& stop);
+  void warn_of_earlier_checkpoint(const std::stop_token& stop) const;
   void follow_checkpoints(const ShareConnection& server, const std::stop_token& stop);
-  [[nodiscard]] Manifest request(const ShareConnection& server, const ShareRequest& request) const;
+  [[nodiscard]] Offer request(const ShareConnection& server, const ShareRequest& request) const;
   // Shows the progress if there is a `label`.
   static void download(const ShareConnection& server, Mirror& mirror, const Manifest& files,
                        const std::string& label);
@@ -43,6 +44,7 @@ class ShareClient {
   const std::function<void(const std::string&)> notify_;
   // Accessed by `worker_`.
   std::string mirrored_id_;
+  std::uint64_t mirrored_saves_ = 0;
   bool has_started_ = false;
 
   mutable std::mutex mutex_;

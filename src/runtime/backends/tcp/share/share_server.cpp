@@ -17,10 +17,11 @@ ShareServer::ShareServer(const std::vector<std::string>& paths,
       notify_(std::move(notify)),
       watcher_(std::bind_front(&ShareServer::watch, this)) {}
 
-void ShareServer::serve(int socket) {
+void ShareServer::serve(std::uint64_t machine, int socket) {
   const std::lock_guard lock(mutex_);
   clients_.remove_if([](const Client& client) { return client.is_done; });
   Client& client = clients_.emplace_back();
+  client.machine = machine;
   client.thread = std::jthread([this, socket, &client](const std::stop_token& stop) {
     try {
       answer(client, ShareConnection(socket, stop), stop);
@@ -35,9 +36,17 @@ void ShareServer::serve(int socket) {
   });
 }
 
-bool ShareServer::on_step() {
+bool ShareServer::on_step(std::uint64_t min_save_bytes) {
+  min_save_bytes_ = min_save_bytes;
   ++steps_;
   return has_just_saved_.exchange(false);
+}
+
+bool ShareServer::is_prepared(std::uint64_t machine) const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(clients_, [machine](const Client& client) {
+    return client.machine == machine && client.is_prepared && !client.is_done;
+  });
 }
 
 bool ShareServer::is_sending() const {
@@ -54,24 +63,23 @@ void ShareServer::watch(const std::stop_token& stop) {
   constexpr double interval_s = 0.25, retry_s = 10, patience_s = 600;
   constexpr double pause_per_scan = 50;  // limits the load from a large directory
   SaveWatcher watcher;
-  Manifest mirrored;
   double settled_s = monotonic_seconds();
   for (double pause_s = 0; sleep_unless_stopped(pause_s, stop);) {
     try {
       const double begin_s = monotonic_seconds();
       const Manifest files = without_logs(scan(roots_));
-      const bool is_new = files != mirrored && !files.empty();
+      const bool is_new = !files.empty() && size_of(files) >= min_save_bytes_ && !is_known(files);
       const auto is_written = [&](const Entry& file) {
         return file.is_file() && has_writer(file.path(roots_));
       };
       const auto written = is_new ? std::ranges::find_if(files, is_written) : files.end();
       const double now_s = monotonic_seconds();
-      pause_s = std::max(interval_s, pause_per_scan * (now_s - begin_s));
+      pause_s = std::clamp(pause_per_scan * (now_s - begin_s), interval_s, retry_s);
       const bool is_complete = watcher.observe({files, written != files.end(), steps_, now_s});
-      if (!is_new || is_complete || steps_ == 0) settled_s = now_s;
+      if (!is_new || steps_ == 0) settled_s = now_s;
       if (is_new) has_just_saved_ = false;
-      if (is_new && is_complete && take_snapshot(files, stop)) mirrored = files;
-      if (now_s > settled_s + patience_s) {
+      if (is_new && is_complete) take_snapshot(files, stop);
+      if (now_s > settled_s + patience_s && !is_known(files)) {
         const Entry& cause = written != files.end() ? *written : watcher.last_change();
         notify_(
             fmt::format("no checkpoint has been mirrored for ten minutes, because {} is still being written",
@@ -85,48 +93,62 @@ void ShareServer::watch(const std::stop_token& stop) {
   }
 }
 
-// Returns false if the script has begun another save meanwhile.
-bool ShareServer::take_snapshot(const Manifest& complete, const std::stop_token& stop) {
+bool ShareServer::is_known(const Manifest& files) const {
+  const std::lock_guard lock(mutex_);
+  return files == known_;
+}
+
+// Has no effect if the script begins another save meanwhile.
+void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token& stop) {
   const auto is_unchanged = [&] { return without_logs(scan(roots_)) == complete; };
   Mirror mirror(directory_, roots_, stop);
   Manifest files = scan(roots_);
-  if (without_logs(files) != complete) return false;
+  if (without_logs(files) != complete) return;
   reuse_digests(files, mirror.manifest(Mirror::Version::latest).value_or(Manifest()));
-  mirror.reserve(files, offered_files());
+  Manifest changed = without_logs(files);
+  std::erase_if(changed, [](const Entry& file) { return !file.digest.empty(); });
+  const bool is_new_save = size_of(changed) >= min_save_bytes_;
   try {
-    for (Entry& file : files) {
-      const bool has_object =
-          !file.digest.empty() && std::filesystem::exists(Mirror::object(directory_, file));
-      if (file.is_file() && !has_object) file.digest = mirror.import(file);
-    }
+    import_files(mirror, files);
   } catch (const Error&) {
     mirror.collect(offered_files());
     if (is_unchanged()) throw;
-    return false;
+    return;
   }
-  const bool is_valid = is_unchanged();
-  if (is_valid) {
-    mirror.commit(files);
+  if (!is_unchanged()) return;
+  mirror.commit(files, is_new_save);
+  {
     const std::lock_guard lock(mutex_);
-    has_just_saved_ =
-        std::ranges::none_of(clients_, [](const Client& one) { return one.offered && !one.has_mirror; });
-    latest_ = std::make_shared<const Manifest>(files);
+    const std::uint64_t saves = (latest_ ? latest_->saves : 0) + (is_new_save ? 1 : 0);
+    known_ = complete;
+    latest_ = std::make_shared<const Offer>(Offer{files, saves});
     latest_id_ = id_of(files);
     latest_time_ = time_of(files);
   }
+  has_just_saved_ = is_new_save;
   mirror.collect(offered_files());
-  return is_valid;
+}
+
+// Completes their digests.
+void ShareServer::import_files(Mirror& mirror, Manifest& files) {
+  reuse_digests(files, imported_);
+  mirror.reserve(files, offered_files());
+  for (Entry& file : files) {
+    const bool has_object = !file.digest.empty() && std::filesystem::exists(Mirror::object(directory_, file));
+    if (file.is_file() && !has_object) file.digest = mirror.import(file);
+  }
+  imported_ = files;
 }
 
 void ShareServer::answer(Client& client, const ShareConnection& connection, const std::stop_token& stop) {
-  std::shared_ptr<const Manifest> offered;
+  std::shared_ptr<const Offer> offered;
   bool is_current = false;
   for (;;) {
     const auto request = connection.receive<ShareRequest>();
     if (request.kind == ShareRequest::content) {
       if (!offered) return;
-      const auto file = std::ranges::find(*offered, request.digest, &Entry::digest);
-      if (file == offered->end() || !file->is_file() || request.offset > file->size) return;
+      const auto file = std::ranges::find(offered->files, request.digest, &Entry::digest);
+      if (file == offered->files.end() || !file->is_file() || request.offset > file->size) return;
       const File source(is_current ? file->path(roots_) : Mirror::object(directory_, *file), O_RDONLY);
       source.read(request.offset, file->size, std::bind_front(&ShareConnection::send_bytes, &connection),
                   stop);
@@ -142,13 +164,13 @@ void ShareServer::answer(Client& client, const ShareConnection& connection, cons
       const std::lock_guard lock(mutex_);
       if (!is_current && request.digest != latest_id_) offered = latest_;
       client.offered = offered;
-      client.has_mirror = is_current || !request.digest.empty();
+      client.is_prepared = client.is_prepared || !request.digest.empty() || !latest_;
     }
-    connection.send(Offer{offered ? *offered : Manifest()});
+    connection.send(offered ? *offered : Offer());
   }
 }
 
-std::shared_ptr<const Manifest> ShareServer::list_current_files(const std::stop_token& stop) {
+std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_token& stop) {
   const std::lock_guard listing(listing_mutex_);
   Manifest files = scan(roots_);
   for (std::uint32_t root = 0; root < roots_.size(); ++root) {
@@ -161,14 +183,16 @@ std::shared_ptr<const Manifest> ShareServer::list_current_files(const std::stop_
     if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots_), file.size, stop);
   }
   listed_ = files;
-  return std::make_shared<const Manifest>(std::move(files));
+  const std::lock_guard lock(mutex_);
+  if (latest_) known_ = without_logs(files);  // the failure before a restart may have interrupted a save
+  return std::make_shared<const Offer>(Offer{std::move(files)});
 }
 
 Manifest ShareServer::offered_files() const {
   const std::lock_guard lock(mutex_);
   Manifest files;
   for (const Client& client : clients_) {
-    if (client.offered) files.insert(files.end(), client.offered->begin(), client.offered->end());
+    if (client.offered) files.insert(files.end(), client.offered->files.begin(), client.offered->files.end());
   }
   return files;
 }

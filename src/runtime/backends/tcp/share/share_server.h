@@ -18,10 +18,12 @@ class ShareServer {
   ShareServer(const std::vector<std::string>& paths, std::function<void(const std::string&)> notify);
 
   // Serves a machine on a blocking socket, which it takes over.
-  void serve(int socket);
-  // Notes that rank 0 is in a step. Returns true once after each save, if all machines have a mirror, which
-  // may be that of an earlier one.
-  bool on_step();
+  void serve(std::uint64_t machine, int socket);
+  // Notes that rank 0 is in a step, and that a save changes at least this many bytes. Returns true once after
+  // each save, unless the files have changed again.
+  bool on_step(std::uint64_t min_save_bytes);
+  // Returns whether a machine has mirrored a checkpoint, or has connected before there was one.
+  [[nodiscard]] bool is_prepared(std::uint64_t machine) const;
   // Returns whether a machine is downloading.
   [[nodiscard]] bool is_sending() const;
   // Returns the time of this job's latest checkpoint, if any.
@@ -30,16 +32,19 @@ class ShareServer {
  private:
   // Its fields are guarded by `mutex_`.
   struct Client {
-    std::shared_ptr<const Manifest> offered;  // until the next request for an Offer
-    bool has_mirror = false;
+    std::uint64_t machine = 0;
+    std::shared_ptr<const Offer> offered;  // until the next request for one
+    bool is_prepared = false;
     bool is_done = false;
     std::jthread thread;
   };
 
   void watch(const std::stop_token& stop);
-  bool take_snapshot(const Manifest& complete, const std::stop_token& stop);
+  [[nodiscard]] bool is_known(const Manifest& files) const;
+  void take_snapshot(const Manifest& complete, const std::stop_token& stop);
+  void import_files(Mirror& mirror, Manifest& files);
   void answer(Client& client, const ShareConnection& connection, const std::stop_token& stop);
-  [[nodiscard]] std::shared_ptr<const Manifest> list_current_files(const std::stop_token& stop);
+  [[nodiscard]] std::shared_ptr<const Offer> list_current_files(const std::stop_token& stop);
   // Returns the files that the machines are downloading.
   [[nodiscard]] Manifest offered_files() const;
 
@@ -47,13 +52,16 @@ class ShareServer {
   const std::filesystem::path directory_;
   const std::function<void(const std::string&)> notify_;
   std::atomic<long> steps_ = 0;
+  std::atomic<std::uint64_t> min_save_bytes_ = 0;
   std::atomic<bool> has_just_saved_ = false;
+  Manifest imported_;  // by `watcher_` for its latest snapshot, even if that has become invalid
 
   std::mutex listing_mutex_;  // so that the current files are read once for all machines
   Manifest listed_;
 
   mutable std::mutex mutex_;
-  std::shared_ptr<const Manifest> latest_;  // of this job
+  Manifest known_;                       // needs no snapshot; without logs
+  std::shared_ptr<const Offer> latest_;  // of this job
   std::string latest_id_, latest_time_;
   std::list<Client> clients_;
   std::jthread watcher_;

@@ -23,9 +23,10 @@ struct ShareRequest {
 
 struct Offer {
   Manifest files = {};
+  std::uint64_t saves = 0;  // of this job; a change of a few small files is not one
   std::string error = {};
 
-  auto fields() { return std::tie(files, error); }
+  auto fields() { return std::tie(files, saves, error); }
 };
 
 // A blocking connection. If it fails, or a stop is requested, all functions throw Error with the kind

@@ -148,7 +148,7 @@ def test_the_interrupted_step_uses_the_mean_gradient_of_the_survivors(method):
     assert first == second == pytest.approx(train_alone([0, 1]), abs=tolerance)
 
 
-@pytest.mark.parametrize("kind", ["stall", "error"])
+@pytest.mark.parametrize("kind", [pytest.param("stall", marks=pytest.mark.full), "error"])
 def test_a_machine_is_lost_with_any_of_its_ranks(kind):
     flags = {"heartbeat_timeout": 10} if kind == "stall" else {}
     faults = [[2, kind, 9, 0]]

@@ -107,15 +107,21 @@ StorePort::StorePort(EventLoop& loop, Dial dial) : loop_(loop), dial_(std::move(
     if (!has_succeeded)
       fail<ErrorKind::io>("cannot open a private port for the script's store: {}", std::strerror(errno));
   };
-  const int listener = bound_socket(INADDR_LOOPBACK, 0);
+  constexpr int attempts = 10;
+  int listener = -1;
+  for (int attempt = 0; attempt < attempts; ++attempt) {  // the server's address may have that port in use
+    listener = bound_socket(INADDR_LOOPBACK, 0);
+    if (!dial_) server_socket_ = bound_socket(store_server_address, port_of(listener));
+    if (dial_ || server_socket_ >= 0) break;
+    close(std::exchange(listener, -1));
+  }
   check(listener >= 0 && ::listen(listener, SOMAXCONN) == 0);
   port_ = port_of(listener);
   ipv6_reservation_ = reserve_ipv6_loopback(port_);  // a client may try it first, as `localhost`
   acceptor_.emplace(loop_, listener, std::bind_front(&StorePort::on_accept, this));
   if (dial_) return;
   reservation_ = bound_socket(INADDR_ANY, 0, true);
-  server_socket_ = bound_socket(store_server_address, port_);
-  check(reservation_ >= 0 && server_socket_ >= 0 && accept_only_from(server_socket_, port_of(reservation_)) &&
+  check(reservation_ >= 0 && accept_only_from(server_socket_, port_of(reservation_)) &&
         ::listen(server_socket_, SOMAXCONN) == 0);
   close_in_children(server_socket_);
 }

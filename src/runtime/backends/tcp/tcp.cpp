@@ -450,7 +450,8 @@ void TcpBackend::join_as_job() {
 
 void TcpBackend::end() {
   for (;;) {
-    control_plane_.control()->begin_generation(members_.take_change().number);
+    const std::uint32_t generation = members_.take_change().number;
+    if (generation > 1) control_plane_.control()->begin_generation(generation);  // the first has had rounds
     try {
       control_plane_.control()->run_round(RoundKind::finish, "", empty_result);
       return;

@@ -73,8 +73,9 @@ class Scanner {
 }  // namespace
 
 bool Entry::is_log() const {
-  constexpr std::array patterns = {"*.log",   "*.out",           "*.err",   "*.csv",     "*.csv.partial",
-                                   "*.jsonl", "*.jsonl.partial", "*.wandb", "*log*.txt", "*tfevents*"};
+  constexpr std::array patterns = {"*.log",         "*.out",        "*.err",           "*.csv",
+                                   "*.csv.partial", "*.jsonl",      "*.jsonl.partial", "*.wandb",
+                                   "*log*.txt*",    "metrics.json", "*tfevents*"};
   const std::string own = fs::path(name).filename();
   return std::ranges::any_of(patterns, [&](const char* one) { return fnmatch(one, own.c_str(), 0) == 0; });
 }

@@ -178,13 +178,21 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
     notify_(fmt::format("--share has nothing to copy yet, because {} {}", roots_[root].string(),
                         std::filesystem::exists(roots_[root]) ? "is empty" : "does not exist"));
   }
+  const Manifest current = without_logs(files);
   reuse_digests(files, listed_);
   for (Entry& file : files) {
     if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots_), file.size, stop);
   }
   listed_ = files;
   const std::lock_guard lock(mutex_);
-  if (latest_) known_ = without_logs(files);  // the failure before a restart may have interrupted a save
+  if (latest_ && known_ != current) {  // the failure before this restart may have interrupted a save
+    known_ = current;
+    notify_(
+        fmt::format("the shared files have changed since the complete checkpoint of {}. If the script cannot "
+                    "resume from them, "
+                    "stop the job and run `tacit restore`",
+                    latest_time_));
+  }
   return std::make_shared<const Offer>(Offer{std::move(files)});
 }
 

@@ -132,6 +132,9 @@ int tacit_log_open(const char* directory, const char* run, tacit_log** log);
 /* Appends a JSON object with metrics, such as {"step": 10, "train/loss": 2.5}. Steps must increase. */
 int tacit_log_write(tacit_log* log, const char* metrics);
 
+/* Records the nodes that remain in a later generation. */
+int tacit_log_members(tacit_log* log, int generation, const int* nodes, size_t count, const char* reason);
+
 /* Frees the log. If `has_finished` is nonzero, marks the run as complete first. */
 int tacit_log_close(tacit_log* log, int has_finished);
 

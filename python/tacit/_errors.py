@@ -27,23 +27,28 @@ class PeerLostError(Error):
     """Another rank failed, exited or became unreachable."""
 
 
+def above_progress_bars() -> contextlib.AbstractContextManager[object]:
+    """Clear any bars of tqdm, and redraw them afterwards."""
+    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    return tqdm.external_write_mode(sys.stderr) if tqdm else contextlib.nullcontext()
+
+
 def warn(message: str) -> None:
     """Log a warning.
 
     The logger has no handler, so Python prints it to stderr unless the script configures logging.
     """
-    _logger.warning("tacit: %s", message)
+    with above_progress_bars():
+        _logger.warning("tacit: %s", message)
 
 
 def display(message: str) -> None:
     """Write a line to stderr above any tqdm bars, whichever handlers the script has configured."""
     if not _logger.isEnabledFor(logging.INFO):
         return
-    with contextlib.suppress(OSError, ValueError):  # the script may have closed it
-        if tqdm := getattr(sys.modules.get("tqdm"), "tqdm", None):
-            tqdm.write(f"tacit: {message}\n", sys.stderr, end="")
-        else:
-            sys.stderr.write(f"tacit: {message}\n")
+    # The script may have closed it.
+    with contextlib.suppress(OSError, ValueError), above_progress_bars():
+        sys.stderr.write(f"tacit: {message}\n")
 
 
 def inform(message: str) -> None:

@@ -37,7 +37,7 @@ def machines(root, names, flags, function):
     """Start a job in the directories with these names."""
     with contextlib.ExitStack() as stack:
         count, *address = launch.local_job(len(names))
-        flags = [*address, *flags] if "--nnodes" in flags else [count, *address, *flags]
+        flags = [address[0], *flags] if "--nnodes" in flags else [count, *address, *flags]
         first = stack.enter_context(launch.start(root / names[0], flags, function))
         joining = [f"--join={first.invitation()}"]
         others = [launch.start(root / name, joining, function) for name in names[1:]]

@@ -8,6 +8,7 @@ import re
 import signal
 import sys
 import time
+import urllib.request
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ import torch
 import job
 import tacit
 from job import PROGRAM, wait_until
-from launch import EXAMPLE, ROOT, Machine
+from launch import EXAMPLE, ROOT, Machine, free_port, local_job
 from launch_test import losses_of
 from tacit.torch._launch import _trial
 from tacit.torch._launch._record import _Output
@@ -230,6 +231,28 @@ def test_a_trial_that_fails_reports_its_finished_runs(error, trial, tmp_path, ca
         trial("train.py")
     assert re.search("auto +2 +2 +1", capsys.readouterr().out)
     assert (tmp_path / "trial/report.html").exists()
+
+
+def test_the_log_of_a_script_shows_a_lost_machine_and_outlasts_a_later_start(tmp_path):
+    script = tmp_path / "train.py"
+    loop = "    for inputs, targets in loader:\n"
+    script.write_text(
+        EXAMPLE.read_text().replace(loop, f"    assert not dist.get_rank() * epoch\n{loop}")
+    )
+    flags = [*local_job(), "--min-nodes=1", "--log-dir=logs"]
+    words = script, "--samples=640"
+    (tmp_path / "a/logs/site.0").mkdir(parents=True)
+    with Machine(tmp_path / "a", PROGRAM, "launch", *flags, *words) as first:
+        with Machine(tmp_path / "b", PROGRAM, "launch", "--join", first.invitation(), *words):
+            first.finish()
+    with Machine(tmp_path / "c", PROGRAM, "watch", f"--serve={free_port()}", "../a/logs") as watch:
+        metrics = (
+            urllib.request.urlopen(watch.wait_for(r"(http\S+)\n")[1].rstrip("/") + "/metrics")
+            .read()
+            .decode()
+        )
+    assert 'tacit_members{run="site.0.start2"} 1' in metrics
+    assert "tacit_comm_bytes_total" in metrics
 
 
 def test_a_launched_script_logs_the_periods_of_an_extension(tmp_path):

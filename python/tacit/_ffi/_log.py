@@ -25,6 +25,11 @@ class RunLog:
         finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
         check(library.tacit_log_write(self._handle, _encode(finite)))
 
+    def write_members(self, generation: int, nodes: Sequence[int], reason: str) -> None:
+        members = (ctypes.c_int * len(nodes))(*nodes)
+        text = reason.encode(errors="replace")
+        check(library.tacit_log_members(self._handle, generation, members, len(nodes), text))
+
     def close(self, has_finished: bool) -> None:
         check(library.tacit_log_close(self._handle, has_finished))
 

@@ -194,6 +194,7 @@ def _load() -> ctypes.CDLL:
         "job_end": (),
         "job_close": (),
         "log_write": (text,),
+        "log_members": (integer, pointer, size, text),
         "log_close": (integer,),
     }
     for name, arguments in arguments_after_handle.items():

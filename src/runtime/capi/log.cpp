@@ -44,6 +44,17 @@ int tacit_log_write(tacit_log* log, const char* metrics) {
   });
 }
 
+int tacit_log_members(tacit_log* log, int generation, const int* nodes, size_t count, const char* reason) {
+  return tacit::guarded(TACIT_ERROR_IO, [&] {
+    tacit::MembershipChange change;
+    change.step = log->summary.last.step;
+    change.generation = generation;
+    change.members.assign(nodes, nodes + count);
+    change.reason = reason;
+    log->files.on_membership_change(change);
+  });
+}
+
 int tacit_log_close(tacit_log* log, int has_finished) {
   const std::unique_ptr<tacit_log> owned(log);
   return tacit::guarded(TACIT_ERROR_IO, [&] {

@@ -199,15 +199,18 @@ std::string launched_command(const LaunchFlags& flags) {
 }
 
 // Returns how to continue from this machine's mirror.
-std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options, int ranks, bool is_first) {
+std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options,
+                          const launch::Settings& settings) {
   const std::string mirror = process_environment()("TACIT_MIRROR").value_or("");
   const std::string program =
       mirror.empty() ? "tacit" : fmt::format("TACIT_MIRROR={} tacit", shell_quote(mirror));
   const std::string restore = fmt::format("{} restore {}", program, shell_words(options.share));
-  if (is_first) return "If a save has been interrupted, return to it with:\n  " + restore;
+  if (settings.is_first) return "If a save has been interrupted, return to it with:\n  " + restore;
   --options.machines;
   options.min_machines = std::min(options.min_machines, options.machines);
-  std::vector<std::string> words = {"--nproc-per-node", std::to_string(ranks)};
+  std::vector<std::string> words = {"--nproc-per-node", std::to_string(settings.ranks)};
+  if (settings.first.port != tcp::default_gateway_port)
+    words.insert(words.end(), {"--master-port", std::to_string(settings.first.port)});
   const auto defaults = tcp::JobOptions().flags();
   for (const auto& [flag, values] : options.flags()) {
     if (values == defaults.at(flag) && flag != "--nnodes") continue;
@@ -260,7 +263,7 @@ int launch_job(const LaunchFlags& flags) {
   settings.ranks = count_ranks((flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine);
   settings.first = place.invitation;
   settings.is_first = place.options.has_value();
-  settings.recovery_hint = recovery_hint(flags, options, settings.ranks, settings.is_first);
+  settings.recovery_hint = recovery_hint(flags, options, settings);
   return launch::launch(settings, *gateway, place.name);
 }
 

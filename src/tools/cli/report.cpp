@@ -1,11 +1,12 @@
 // `tacit report` and `tacit watch`: HTML reports of finished and running jobs.
 #include "report/report.h"
 
-#include <fmt/core.h>
+#include <fmt/format.h>
 
 #include <chrono>
 #include <thread>
 
+#include "base/error.h"
 #include "cli/command.h"
 #include "cli/signals.h"
 #include "report/live.h"
@@ -34,8 +35,14 @@ struct WatchFlags {
 };
 
 void execute(const WatchFlags& flags) {
-  // Report a missing run or an unsupported format now instead of serving an empty page.
-  for (const auto& directory : find_run_directories(flags.runs)) RunLogReader(directory).read_new_records();
+  std::vector<std::filesystem::path> directories;
+  try {
+    directories = find_run_directories(flags.runs);
+  } catch (const Error&) {
+    fmt::print(stderr, "tacit: there is no run in {} yet\n", fmt::join(flags.runs, ", "));
+  }
+  // Report an unsupported format now instead of serving an empty page.
+  for (const auto& directory : directories) RunLogReader(directory).read_new_records();
   const StopFlag& stop = stop_flag();  // install the handlers before mentioning Ctrl-C
   const LiveReport live(flags.address, flags.runs);
   fmt::print("{}\nPress Ctrl-C to stop the server; the runs are not affected\n", live.url());

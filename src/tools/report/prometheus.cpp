@@ -52,7 +52,9 @@ auto per_rank(double RankStats::Node::*seconds) {
   };
 }
 
+// A script's log has only the totals of its own site.
 Samples bytes_sent(const RunLog& run) {
+  if (run.rank_stats.nodes.empty()) return last_value("comm/bytes")(run);
   Samples samples;
   for (std::size_t rank = 0; rank < run.rank_stats.nodes.size(); ++rank) {
     for (std::size_t kind = 0; kind < traffic_kinds; ++kind) {
@@ -63,7 +65,13 @@ Samples bytes_sent(const RunLog& run) {
   return samples;
 }
 
+Samples seconds_waited(const RunLog& run) {
+  if (run.rank_stats.nodes.empty()) return last_value("comm/exposed_seconds")(run);
+  return per_rank(&RankStats::Node::wait_s)(run);
+}
+
 Samples step_time_histogram(const RunLog& run) {
+  if (run.rank_stats.nodes.empty()) return {};
   Samples samples;
   double count = 0;
   for (std::size_t k = 0; k < run.rank_stats.step_histogram.size(); ++k) {
@@ -99,8 +107,7 @@ std::span<const Metric> metrics() {
       {"tacit_membership_generation", "gauge", "Starts at 1 and increases with each membership change.",
        [](const RunLog& run) { return Samples{{.value = static_cast<double>(run.generation)}}; }},
       {"tacit_comm_bytes_total", "counter", "Bytes sent by a rank, by operation.", bytes_sent},
-      {"tacit_comm_seconds_total", "counter", "Seconds that a rank has waited for messages.",
-       per_rank(&RankStats::Node::wait_s)},
+      {"tacit_comm_seconds_total", "counter", "Seconds that a rank has waited for messages.", seconds_waited},
       {"tacit_compute_seconds_total", "counter", "Seconds that a rank has spent on gradients.",
        per_rank(&RankStats::Node::compute_s)},
       {"tacit_mixing_seconds_total", "counter",

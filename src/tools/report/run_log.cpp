@@ -253,7 +253,8 @@ std::vector<std::filesystem::path> find_run_directories(const std::vector<std::s
       }
     }
     if (found.empty())
-      fail("no run found in {}; pass a directory written by `tacit run` or `tacit compare`", text);
+      fail("no run found in {}; pass a directory written by `tacit run`, `compare` or `launch --log-dir`",
+           text);
     std::sort(found.begin(), found.end());
     for (const auto& directory : found) {
       const auto same = [&](const std::filesystem::path& item) {

@@ -23,6 +23,7 @@ class StartChecks:
     Attributes:
         argument_differences: By rank, a possible cause if it resumes differently than rank 0.
         has_loaded: Whether the script has called a model's `load_state_dict`.
+        resumed_steps: Those before this start, if the optimizer counts them.
         has_shared_model: Whether the job's method has one.
     """
 
@@ -32,6 +33,7 @@ class StartChecks:
         self.has_shared_model = MethodFlag.LOOKAHEAD in self._method
         self.argument_differences: dict[int, str] = {}
         self.has_loaded = False
+        self.resumed_steps = 0
         self._collectives = collectives
         self._compared: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
@@ -39,6 +41,7 @@ class StartChecks:
         """Compare the optimizer's step count and learning rates. Collective."""
         states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
         steps = max((int(state.get("step", 1)) for state in states), default=0)
+        self.resumed_steps = steps if any("step" in state for state in states) else 0
         lrs = learning_rates(optimizer)
         network = self._collectives.network
         reports = self._collectives.gather("the first step", [steps, lrs])

@@ -100,17 +100,20 @@ class Status:
             if ranks[0] != network.rank
         }
         self._origin = Pace()
+        self._resumed_steps = 0
         self._pace = Pace()  # after the latest step
         self._samples: tuple[_Sample, _Sample] | None = None  # the first and the latest
         self._is_closed = threading.Event()
         if network.is_first_of_machine:
             threading.Thread(target=self._print_lines, name="tacit status", daemon=True).start()
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int, resumed_steps: int) -> None:
+        """`step` counts from this start, after the `resumed_steps` of a checkpoint."""
         waits = self._collectives.waits
         now = Pace(step, time.monotonic(), waits.rounds_s, waits.collectives_s)
         if self._samples is None:
             self._origin = now
+            self._resumed_steps = resumed_steps
         self._pace = now.since(self._origin)
         is_due = (
             self._samples is None or self._pace.time_s > self._samples[1].pace.time_s + _SAMPLE_S
@@ -179,7 +182,7 @@ class Status:
             first, latest = self._samples or (None, None)
             reported = reported or first
             if reported and latest and latest.pace.steps > reported.pace.steps:
-                step = self._origin.steps + latest.pace.steps
+                step = self._resumed_steps + self._origin.steps + latest.pace.steps
                 count = latest.pace.steps - reported.pace.steps
                 text = self._describe(reported, latest)
                 display(f"step {step:,}: the last {count:,} took {text}")
@@ -195,7 +198,7 @@ class Status:
         if self._samples is None:
             return f"no optimizer step yet{place}"
         pause_s = time.monotonic() - self._origin.time_s - self._pace.time_s
-        step = self._origin.steps + self._pace.steps
+        step = self._resumed_steps + self._origin.steps + self._pace.steps
         return f"no step for {pause_s:,.0f} s since step {step:,}{place}"
 
     def _describe(self, begin: _Sample, end: _Sample) -> str:

@@ -314,7 +314,7 @@ class Training:
             self._stepped.clear()
             self.usage.step += 1
             if self._status:
-                self._status.after_step(self.usage.step)
+                self._status.after_step(self.usage.step, self.checks.resumed_steps)
         self._stepped.add(part)
 
     def _read_traffic(self) -> Traffic:

@@ -113,11 +113,12 @@ class Survivors:
         self._reason = latest["reason"]
         if not network.is_first_of_machine:
             return
-        lost = [ranks[0] for ranks in network.machines if ranks[0] not in self._members.ranks]
+        numbered = enumerate(network.machines)
+        lost = [str(index) for index, ranks in numbered if ranks[0] not in self._members.ranks]
         total = len(network.machines)
         warn(
-            f"{self._reason}. {total - len(lost)} of {total} machines continue, without that of "
-            f"{' and '.join(map(network.name, lost))}. Until the job restarts, the data of "
+            f"{self._reason}. {total - len(lost)} of {total} machines continue, without machine "
+            f"{' and '.join(lost)}. Until the job restarts, the data of "
             f"{network.size - len(self._members.ranks)} of its {network.size} ranks is not trained "
             "on. Other ranks' values stand in for theirs, so gathered metrics are estimates, and "
             "gathered state in a checkpoint has duplicates"

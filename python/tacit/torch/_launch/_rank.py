@@ -3,6 +3,7 @@
 import argparse
 import atexit
 import contextlib
+import itertools
 import math
 import os
 import pathlib
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from ..._errors import ConfigError, Error, PeerLostError, inform, warn
+from ..._errors import ConfigError, Error, PeerLostError, above_progress_bars, inform, warn
 from .._intercept._patches import install
 from .._intercept._startup import sitecustomize as children
 from .._intercept._training import Training
@@ -57,7 +58,8 @@ def main() -> None:
         run_in_job(network, run_to_the_end, script.arguments)
     except (PeerLostError, KeyboardInterrupt, SystemExit) as error:  # these need no traceback
         if network.failure:
-            print(f"tacit: {network.failure}", file=sys.stderr, flush=True)
+            with above_progress_bars():
+                print(f"tacit: {network.failure}", file=sys.stderr, flush=True)
         sys.exit(error.code if isinstance(error, SystemExit) else 1)
 
 
@@ -115,7 +117,10 @@ def _logging(
         return contextlib.nullcontext()
     method = network.settings.method if len(network.sites) > 1 else "parallel"
     run = describe_run(method, script, len(network.sites)) | {"steps": network.settings.steps}
-    return Recorder(pathlib.Path(directory, f"site.{network.site}"), run)
+    first = pathlib.Path(directory, f"site.{network.site}")
+    later = (first.with_name(f"{first.name}.start{number}") for number in itertools.count(2))
+    unused = next(path for path in itertools.chain([first], later) if not path.exists())
+    return Recorder(unused, run)
 
 
 def _leave(network: Network) -> None:

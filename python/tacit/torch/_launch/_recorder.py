@@ -13,6 +13,7 @@ from ..._errors import Error, warn
 from ..._ffi._log import RunLog
 from .._intercept._patches import observe_skipped_steps, observe_steps
 from .._intercept._training import Training
+from .._job._network import Network
 from .._replica._masters import optimized_parameters
 from ._script import Script
 
@@ -60,6 +61,7 @@ class Recorder:
         self._period = 0.0  # in the last written record
         self._origin_s = 0.0
         self._written_s = 0.0  # the time in the last record with a loss
+        self._generation = 1
         self._has_warned = False
 
     def __enter__(self) -> "Recorder":
@@ -108,6 +110,18 @@ class Recorder:
         """Complete the latest step's record, between the end of its round and the next."""
         if self._latest and Training.current:
             self._latest |= Training.current.communication()
+            self._note_losses(Training.current.collectives.network)
+
+    def _note_losses(self, network: Network) -> None:
+        if not network.settings.min_nodes:
+            return
+        latest = network.job.members()
+        if latest["generation"] > self._generation:
+            self._generation = latest["generation"]
+            sites = sorted(set(map(network.site_of, latest["ranks"])))
+            self._attempt(
+                lambda: self._log.write_members(self._generation, sites, latest["reason"])
+            )
 
     def _write(self, is_last: bool) -> None:
         """Write the latest step's record if it is due, or if it has news."""

@@ -377,7 +377,7 @@ TEST(Evaluate, ReadsEachReplicaFromTheCheckpoint) {
 TEST(BadInput, RunLogWithOldFormatVersionIsRejected) {
   const Program tacit;
   tacit.directory().write("run.jsonl", "{\"type\":\"run\",\"method\":\"local\",\"task\":\"mlp\"}\n");
-  for (const char* command : {"report", "evaluate"}) {
+  for (const char* command : {"report", "watch", "evaluate"}) {
     const ProcessResult result = tacit({command, "."});
     EXPECT_EQ(result.code, 2) << command;
     EXPECT_THAT(result.err, HasSubstr("has format version 1")) << command;

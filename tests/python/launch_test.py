@@ -353,7 +353,7 @@ def test_torchrun_starts_sites(tmp_path):
         Machine(tmp_path / "b", *torchrun, "--node-rank=1", *script, **variables) as second,
     ):
         assert "this is site 1 of 2" in second.finish()
-        assert "tacit: 15 steps" in first.finish()
+        assert "in total, 15 steps" in first.finish()
 
 
 @pytest.mark.full
@@ -368,7 +368,7 @@ def test_torchrun_rejects_an_option_that_contradicts_the_first_machine(tmp_path)
         Machine(tmp_path / "a", *next(commands), **variables),
         Machine(tmp_path / "b", *next(commands), **variables) as second,
     ):
-        assert "the first machine sets the option method" in second.finish(1)
+        assert "the first machine sets --method" in second.finish(1)
 
 
 def run_script(path):

@@ -238,7 +238,7 @@ def test_a_machine_keeps_a_checkpoint_through_kills_during_saves_and_copies(tmp_
     kept = {"a": 0, "b": 0}
     for kill in range(10):
         with machines(tmp_path, "ab", ["--share=out", "--mbit=8"], save_regularly) as started:
-            while not kill and not mirrored_version(tmp_path / "b"):
+            while kill % 5 == 0 and (mirrored_version(tmp_path / "b") or 0) <= kept["b"]:
                 time.sleep(0.1)
             time.sleep(chance.uniform(0, 7))
             chance.choice(started).kill()
@@ -247,7 +247,6 @@ def test_a_machine_keeps_a_checkpoint_through_kills_during_saves_and_copies(tmp_
             assert kept[name] is not None and kept[name] >= before
         if version_in(tmp_path / "a") is None:
             subprocess.run([job.PROGRAM, "restore", "out"], cwd=tmp_path / "a", check=True)
-    assert kept["b"] > 1
 
 
 def fill_the_disk(root):

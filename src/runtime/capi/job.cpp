@@ -264,6 +264,7 @@ const char* tacit_job_members(const tacit_job* job) {
   return text.c_str();
 }
 
+// NOLINTNEXTLINE(readability-function-size): a C function has plain parameters
 int tacit_job_vote(tacit_job* job, int generation, const char* operation, const int* voters, size_t count,
                    double timeout_s) {
   return tacit::guarded(TACIT_ERROR_OTHER, [&] {
@@ -279,6 +280,7 @@ int tacit_job_outcome(tacit_job* job, int generation, const char* operation, dou
   });
 }
 
+// NOLINTNEXTLINE(readability-function-size): a C function has plain parameters
 int tacit_job_report(tacit_job* job, int generation, int peer, const char* reason, int is_late) {
   return tacit::guarded(TACIT_ERROR_OTHER, [&] {
     job->member->report(peer, static_cast<std::uint32_t>(generation), reason,

@@ -44,6 +44,7 @@ int tacit_log_write(tacit_log* log, const char* metrics) {
   });
 }
 
+// NOLINTNEXTLINE(readability-function-size): a C function has plain parameters
 int tacit_log_members(tacit_log* log, int generation, const int* nodes, size_t count, const char* reason) {
   return tacit::guarded(TACIT_ERROR_IO, [&] {
     tacit::MembershipChange change;

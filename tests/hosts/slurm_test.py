@@ -66,6 +66,13 @@ class Slurm(cluster.HostsTestCase):
         return self.run_checked(["on-host", "1", *command], **env).strip()
 
     def test_trains_a_script_and_restarts_it(self):
+        self.check_job("train.py")
+
+    def test_trains_with_a_command_that_starts_torchrun(self):
+        python = os.environ.get("TACIT_PYTHON", "python3")
+        self.check_job("--command", python, "-m", "tacit.torch._launch._torchrun", "train.py")
+
+    def check_job(self, *script):
         programs = pathlib.Path(cluster.PROGRAM).parent
         self.base_env |= {
             "PATH": f"{programs}:{os.environ['PATH']}",
@@ -78,7 +85,7 @@ class Slurm(cluster.HostsTestCase):
         flags = ["--max-restarts=1", "--method=parallel"]
         batch = ["sbatch", "--wait", "--nodes=2", f"--output={log}"]
         self.addCleanup(lambda: print(log.read_text()))
-        self.slurm(*batch, ROOT / "examples/launch.sbatch", *flags, "train.py")
+        self.slurm(*batch, ROOT / "examples/launch.sbatch", *flags, *script)
         models = dict(re.findall(r"(host\d) has the model (.*?);", log.read_text()))
         self.assertEqual(models["host2"], models["host3"])
         self.assertIn("restart 1 of 1", log.read_text())

@@ -90,6 +90,55 @@ def test_generated_collectives_give_the_results_of_gloo(count):
     assert launch.run(random_collectives, (2, 1, 2), count=count) == expected
 
 
+def exchange_messages():
+    """Pass large tensors around a ring, use tags out of order, and divide a tensor unevenly."""
+    rank, size = dist.get_rank(), dist.get_world_size()
+    after, before = (rank + 1) % size, (rank - 1) % size
+    own = torch.full((1000, 2000), float(rank)).to(devices.current)
+    received = torch.empty_like(own)
+    operations = dist.P2POp(dist.irecv, received, before), dist.P2POp(dist.isend, own, after)
+    works = dist.batch_isend_irecv(list(operations))
+    dist.barrier()
+    for work in works:
+        work.wait()
+    tagged = [torch.zeros(1), torch.zeros(1)]
+    if rank == 0:
+        for work in [dist.isend(torch.tensor([5.0 + tag]), size - 1, tag=tag) for tag in (1, 0)]:
+            work.wait()
+    elif rank == size - 1:
+        for work in [dist.irecv(tagged[tag], 0, tag=tag) for tag in (0, 1)]:
+            work.wait()
+    inputs = torch.arange(sum(range(size))).to(devices.current) + 10 * rank
+    outputs = inputs.new_empty(rank * size)
+    dist.all_to_all_single(outputs, inputs, [rank] * size, list(range(size)))
+    return received.mean().item(), torch.cat(tagged).tolist(), outputs.tolist()
+
+
+def test_messages_give_the_results_of_gloo(device):
+    expected = launch.run_with_gloo(exchange_messages, 3)
+    assert launch.run(exchange_messages, (2, 1), device=device) == expected
+
+
+def pass_features_around():
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for _ in range(12):
+        features = model(torch.randn(32, 64))
+        others = torch.empty_like(features)
+        sending = dist.isend(features.detach(), 1 - dist.get_rank())
+        dist.recv(others, 1 - dist.get_rank())
+        sending.wait()
+        (features @ others.T).sigmoid().mean().backward()
+        optimizer.step()
+    return Training.current._parts[0].has_equal_weights
+
+
+def test_features_in_messages_get_equal_weights_and_a_report_of_their_cost():
+    ranks = launch.attempt(pass_features_around, flags=launch.sparse())
+    assert launch.results_of(ranks) == [True, True]
+    assert "0.00819 MB per step between the sites, such as send of" in ranks[0]["warnings"][0]
+
+
 def unusual_collectives():
     rank = dist.get_rank()
     transposed = torch.arange(6.0).view(2, 3).add(rank).t()
@@ -236,11 +285,13 @@ def disagree(case):
         dist.barrier()
     elif case == "exception" and not is_first:
         raise KeyError("label")
-    elif case == "send":
-        (dist.send if is_first else dist.recv)(torch.ones(1), int(is_first))
-    elif case == "batched send":
-        operation = dist.P2POp(dist.isend if is_first else dist.irecv, torch.ones(1), int(is_first))
-        dist.batch_isend_irecv([operation])
+    elif case == "message size":
+        (dist.send if is_first else dist.recv)(torch.ones(1 + is_first), int(is_first))
+        dist.barrier()
+    elif case == "any source":
+        dist.recv(torch.ones(1))
+    elif case == "no message":
+        dist.irecv(torch.ones(1), int(is_first)).wait(datetime.timedelta(seconds=1))
     elif case == "timeout":
         dist.destroy_process_group()
         dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=2))
@@ -255,8 +306,9 @@ def disagree(case):
         ("size", "all_reduce (SUM) of 2 torch.float32 at collectives_test.py:"),
         ("exit", "has reached the end of the script"),
         ("exception", "label"),
-        ("send", "not supported in a process group that spans sites"),
-        ("batched send", "not supported in a process group that spans sites"),
+        ("message size", "8 bytes have arrived for a tensor of 4"),
+        ("any source", "recv needs a source"),
+        ("no message", "has sent nothing for recv at collectives_test.py"),
         ("timeout", "has not reached barrier"),
     ],
 )

@@ -398,11 +398,7 @@ def test_different_decisions_are_an_error_with_a_remedy(case, method, message):
 def unsupported(case):
     module = make_model()
     optimizer = None if case == "manual" else make_optimizer(module)
-    if case == "fsdp":
-        from torch.distributed._composable.fsdp import fully_shard
-
-        fully_shard(module)
-    elif case == "zero":
+    if case == "zero":
         from torch.distributed.optim import ZeroRedundancyOptimizer
 
         ZeroRedundancyOptimizer(module.parameters(), torch.optim.Adam)
@@ -429,7 +425,6 @@ def unsupported(case):
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("fsdp", "fully_shard is not supported, because sharding across sites"),
         ("zero", "ZeroRedundancyOptimizer is not supported"),
         ("shapes", "other shapes"),
         ("resume", "--share"),

@@ -52,7 +52,8 @@ bool is_on_path(const std::string& name) {
   return false;
 }
 
-// Returns the command of each rank. As with torchrun, a "--" after the script is dropped.
+// Returns the command of each rank, or the one that starts them. As with torchrun, a "--" after the script is
+// dropped.
 std::vector<std::string> rank_command(const LaunchFlags& flags) {
   std::vector<std::string> words = launched_words();
   if (words.empty()) fail("launch: missing script; for example: tacit launch --nnodes 2 train.py");
@@ -61,14 +62,20 @@ std::vector<std::string> rank_command(const LaunchFlags& flags) {
     if (words.front() == "tacit") words.front() = std::filesystem::read_symlink("/proc/self/exe");
     return words;
   }
+  const bool is_command = flags.settings.starts_ranks;
   if (!flags.is_module && !std::filesystem::exists(words.front()) && !is_on_path(words.front()))
-    fail("launch: the script {} does not exist", words.front());
-  if (words.size() == 1 || words[1] != "--") words.insert(words.begin() + 1, "--");
+    fail("launch: the {} {} does not exist", is_command ? "program" : "script", words.front());
+  if (is_command) {
+    words.insert(words.begin(), "--");
+  } else if (words.size() == 1 || words[1] != "--") {
+    words.insert(words.begin() + 1, "--");
+  }
   if (flags.is_module) words.insert(words.begin(), "-m");
   if (!flags.state_location.empty()) words.insert(words.begin(), "--state-location=" + flags.state_location);
   if (!flags.settings.log_directory.empty())
     words.insert(words.begin(), "--log-dir=" + flags.settings.log_directory);
-  words.insert(words.begin(), {python_interpreter(), "-u", "-m", "tacit.run"});
+  words.insert(words.begin(),
+               {python_interpreter(), "-u", "-m", is_command ? "tacit._command" : "tacit.run"});
   return words;
 }
 
@@ -114,11 +121,12 @@ void reject_unused_flags(const LaunchFlags& flags) {
   };
   if (flags.is_native)
     reject({"--method", "--steps", "--steps-per-epoch", "--share", "--min-nodes", "--heartbeat-timeout",
-            "--state-location", "--module"},
+            "--state-location", "--module", "--command"},
            "is for a script, not for --no-python");
   if (!flags.is_native)
     reject({"--min-ranks", "--respawn"},
            "is for --no-python; a script's job has --min-nodes and --max-restarts");
+  if (flags.settings.starts_ranks) reject({"--module"}, "is for a script; write --command python -m MODULE");
   if (!flags.endpoint.empty())
     reject({"--master-addr"}, "has no effect, because --rdzv-endpoint includes the address");
 }
@@ -195,6 +203,7 @@ tcp::GatewaySettings gateway_settings(const LaunchFlags& flags) {
 std::string launched_command(const LaunchFlags& flags) {
   const std::string words = shell_words(launched_words());
   if (flags.is_native) return "--no-python " + words;
+  if (flags.settings.starts_ranks) return "--command " + words;
   return flags.is_module ? "-m " + words : words;
 }
 
@@ -317,6 +326,11 @@ void add_script_flags(CLI::App& app, LaunchFlags& flags) {
   const auto add = [&app](const char* name, auto& value, const char* help) {
     return app.add_option(name, value, help)->group("Flags for a script");
   };
+  app.add_flag(
+         "--command", flags.settings.starts_ranks,
+         "Run a command once per machine, such as `accelerate launch train.py`, whose own launcher starts "
+         "--nproc-per-node workers")
+      ->group("Flags for a script");
   add("--method", options.method, method_help)->capture_default_str();
   add("--ranks-per-site", options.ranks_per_site,
       "Let DDP span each N consecutive ranks (default: the ranks of each machine)")
@@ -396,7 +410,9 @@ void add_launch_command(CLI::App& program) {
       "The flags are followed by a script and its arguments:\n"
       "  first$  tacit launch --nnodes 2 --nproc-per-node 8 train.py --lr 3e-4\n"
       "  other$  TACIT_INVITATION=... tacit launch train.py --lr 3e-4\n"
-      "Or by a program:\n"
+      "Or by a trainer's command:\n"
+      "  tacit launch --nnodes 2 --nproc-per-node 8 --command accelerate launch train.py\n"
+      "Or by a native program:\n"
       "  tacit launch --nproc-per-node 4 --no-python tacit run --backend tcp");
   app.add_option("script")  // only for the help; see split_launch_args()
       ->description("The script or program, followed by its arguments")

@@ -12,6 +12,7 @@ namespace tacit::launch {
 struct Settings {
   std::vector<std::string> command;  // of each rank
   bool is_script = false;            // the command runs a script in tacit's PyTorch front end
+  bool starts_ranks = false;         // the command runs only once, and its own launcher starts the ranks
   int ranks = 1;
   int respawns = 0;  // times that each failed rank is restarted to rejoin an elastic job
   tcp::Invitation first;

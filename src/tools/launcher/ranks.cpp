@@ -32,7 +32,8 @@ Ranks::Ranks(const Settings& settings, const tcp::Roster& roster, Variables vari
   std::error_code error;
   if (!settings.log_directory.empty()) std::filesystem::create_directories(settings.log_directory, error);
   if (error) tacit::fail("launch: cannot create directory {}: {}", settings.log_directory, error.message());
-  for (int local_rank = 0; local_rank < settings.ranks; ++local_rank) {
+  const int processes = settings.starts_ranks ? 1 : settings.ranks;
+  for (int local_rank = 0; local_rank < processes; ++local_rank) {
     const int rank = roster.first_rank(roster.own) + local_rank;
     ranks_.push_back({rank, make_capture(settings, rank, output.out, false),
                       make_capture(settings, rank, output.err, true)});
@@ -43,7 +44,7 @@ Ranks::Ranks(const Settings& settings, const tcp::Roster& roster, Variables vari
 }
 
 Ranks::~Ranks() {
-  if (succeeded_ < settings_.ranks || stop_requests_ > 0) descendants_.terminate();
+  if (succeeded_ < std::ssize(ranks_) || stop_requests_ > 0) descendants_.terminate();
 }
 
 void Ranks::start(Rank& rank) {
@@ -174,8 +175,9 @@ bool Ranks::has_quorum() const {
   return min_ranks > 0 && !failure_ && stop_requests_ == 0 && running() + succeeded_ + elsewhere >= min_ranks;
 }
 
-std::string Ranks::name_of(const Rank& rank) {
-  return fmt::format("rank {} (host {}, pid {})", rank.number, host_name(), rank.process.pid);
+std::string Ranks::name_of(const Rank& rank) const {
+  const std::string name = settings_.starts_ranks ? "the command" : fmt::format("rank {}", rank.number);
+  return fmt::format("{} (host {}, pid {})", name, host_name(), rank.process.pid);
 }
 
 }  // namespace tacit::launch

@@ -60,7 +60,7 @@ class Ranks {
   void settle_failure();
   [[nodiscard]] int running() const;
   [[nodiscard]] bool has_quorum() const;
-  [[nodiscard]] static std::string name_of(const Rank& rank);
+  [[nodiscard]] std::string name_of(const Rank& rank) const;
 
   const Settings& settings_;
   const tcp::Roster roster_;

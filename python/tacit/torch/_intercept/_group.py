@@ -3,9 +3,9 @@
 import contextlib
 import datetime
 import functools
-import struct
 import threading
 import types
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
@@ -14,9 +14,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ..._errors import ConfigError
+from .._device import _streams
 from .._job._channel import Payload
-from .._job._collectives import Collectives, Combine, Usage, concatenate
+from .._job._collectives import Combine, concatenate, script_location
+from .._job._mailbox import Address
 from .._job._payloads import as_tensor, pack, size_of, unpack
+from ._training import Training
 
 NAME = "tacit"
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
@@ -37,6 +40,8 @@ class _Hook(threading.local):
 
 
 _hook = _Hook()
+# By the `Work` of each receive that is pending or has failed, the function that waits for it.
+_receives: dict[object, Callable[[float], None]] = {}
 
 
 def _allows_python_backends() -> bool:
@@ -55,28 +60,27 @@ _Base: Any = _c10d.Backend if _IS_BACKEND else _c10d.ProcessGroup
 class CrossSiteBackend(_Base):  # type: ignore[misc]
     """Expresses PyTorch's collectives as a reduction or a concatenation in host memory.
 
-    They complete before they return, even with `async_op`.
+    They complete before they return, even with `async_op`. Only a receive completes later.
     """
 
     supports_splitting = False
     supports_coalescing = False
 
     def __init__(
-        self,
-        collectives: Collectives,
-        usage: Usage,
-        ranks: Sequence[int],
-        timeout: datetime.timedelta,
+        self, training: Training, ranks: Sequence[int], timeout: datetime.timedelta
     ) -> None:
-        super().__init__(ranks.index(collectives.network.rank), len(ranks))
-        self._collectives = collectives
-        self._usage = usage
+        super().__init__(ranks.index(training.collectives.network.rank), len(ranks))
+        self._training = training
+        self._collectives = training.collectives
+        self._usage = training.usage
         self._ranks = ranks
         self.timeout_s = timeout.total_seconds()
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         if (site := _hook.site) is not None:
             return self._reduce_within(site, tensors, opts)
+        if self._has_gradients(tensors, opts):
+            return self._reduce_within(self._training.ranks.device_group, tensors, opts)
         return _finish(tensors, self._reduce("all_reduce", tensors, opts))
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
@@ -126,20 +130,18 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         return self.gather([[output]] if self.rank() == opts.rootRank else [], [input], opts)
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Any:
-        """Gather all inputs, each rank's after their sizes, and keep those for this rank."""
-        header = struct.Struct(f"<{self.size()}Q")
-        own = as_tensor(bytearray(header.pack(*(one.nbytes for one in inputs))))
-        gathered = self._run("all_to_all", [], [own, *inputs], opts, required=self._ranks)
-        result = bytearray()
-        offset = 0
-        for output in outputs:
-            sizes = header.unpack_from(gathered, offset)
-            if sizes[self.rank()] != output.nbytes:
-                raise ValueError("the inputs and the outputs of all_to_all have different sizes")
-            begin = offset + header.size + sum(sizes[: self.rank()])
-            result += gathered[begin : begin + output.nbytes]
-            offset += header.size + sum(sizes)
-        return _finish(outputs, result)
+        mailbox = self._training.mailbox
+        self._usage.note_distribution("all_to_all", inputs[0])
+        addresses = [self._address(peer, "all_to_all") for peer in range(self.size())]
+        for address, input in zip(addresses, inputs, strict=True):
+            mailbox.send(address, pack([input]))
+        receipts = list(map(mailbox.receive, addresses))
+        self._run("all_to_all", [], [], opts, required=self._ranks, size=size_of(inputs))
+        for address, receipt, output in zip(addresses, receipts, outputs, strict=True):
+            payload = mailbox.wait(receipt, address.peer, "all_to_all", self.timeout_s)
+            _check_size(payload, [output])
+            unpack(payload, [output])
+        return _finish(outputs, None)
 
     def all_to_all_single(
         self,
@@ -176,14 +178,39 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             self.reduce_scatter_single(output, input, opts)
         return _finish(outputs, None)
 
-    def send(self, *_: object) -> NoReturn:
-        raise ConfigError(
-            "send and recv are not supported in a process group that spans sites. Keep pipeline "
-            "and context parallelism within each site, in a group of its own"
-        )
+    def send(self, tensors: list[Tensor], destination: int, tag: int = 0) -> Any:
+        self._note_message("send", tensors)
+        self._training.mailbox.send(self._address(destination, tag), pack(tensors))
+        return _finish([], None)
 
-    recv = send
-    recv_anysource = send
+    def recv(self, tensors: list[Tensor], source: int, tag: int = 0) -> Any:
+        self._note_message("recv", tensors)
+        mailbox = self._training.mailbox
+        address = self._address(source, tag)
+        subject = f"recv at {script_location()}"
+        future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
+        work = _c10d._create_work_from_future(future)
+        _streams.synchronize(tensors[0].device)  # the mailbox's thread has another stream
+        receipt = mailbox.receive(address)
+
+        def wait(timeout_s: float) -> None:
+            _check_size(
+                mailbox.wait(receipt, address.peer, subject, timeout_s or self.timeout_s), tensors
+            )
+
+        def finish(_: object) -> None:
+            if len(receipt.result()) == size_of(tensors):
+                unpack(receipt.result(), tensors)
+                future.set_result(_Outputs(tensors))
+                del _receives[work]
+
+        _receives[work] = wait
+        receipt.add_done_callback(finish)
+        return work
+
+    def recv_anysource(self, *_: object) -> NoReturn:
+        raise ConfigError("recv needs a source in a process group that spans sites, as with NCCL")
+
     allreduce_coalesced = allreduce
 
     def start_coalescing(self, *_: object) -> None:
@@ -207,6 +234,26 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         for one in parts:
             _check_match(one, part)
         return parts
+
+    def _address(self, peer: int, tag: object) -> Address:
+        return Address(self._ranks[peer], f"{zlib.crc32(repr(self._ranks).encode())} {tag}")
+
+    def _note_message(self, operation: str, tensors: list[Tensor]) -> None:
+        if _hook.site is not None:
+            _refuse_hook(operation)
+        self._usage.note_distribution(operation, tensors[0])
+        self._usage.count(
+            f"{operation} of {tensors[0].numel()} {tensors[0].dtype}", size_of(tensors)
+        )
+
+    def _has_gradients(self, tensors: list[Tensor], opts: Any) -> bool:
+        """Return whether the script sums a wrapped model's gradients over all ranks."""
+        is_sum = _reduction_of(opts) in ("SUM", "AVG") and tensors[0].is_floating_point()
+        is_global = self.size() == self._collectives.network.size
+        is_main = threading.current_thread() is threading.main_thread()
+        return (
+            is_sum and is_global and is_main and all(map(self._training.before_all_reduce, tensors))
+        )
 
     def _reduce_within(self, site: Any, tensors: list[Tensor], opts: Any) -> Any:
         """Return the result that all ranks would have if the other sites were like this one."""
@@ -246,10 +293,11 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         opts: Any,
         required: Sequence[int] = (),
         combine: Combine = concatenate,
+        size: int = 0,
     ) -> Payload:
         """Run a collective, in which all ranks must have tensors like the `compared` ones.
 
-        No other rank can stand in for the `required` ones.
+        No other rank can stand in for the `required` ones. `size` counts other traffic.
         """
         if compared:
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
@@ -257,7 +305,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             _refuse_hook(operation)
         if self._usage.is_distributing:
             required = self._ranks
-        self._usage.count(operation, size_of(compared or own))
+        self._usage.count(operation, size + size_of(compared or own))
         timeout = getattr(opts, "timeout", opts)  # negative unless the call has its own
         own_s = timeout.total_seconds() if isinstance(timeout, datetime.timedelta) else 0
         timeout_s = own_s if own_s > 0 else self.timeout_s
@@ -332,14 +380,20 @@ def has_created(work: Any) -> bool:
         return False
 
 
-def create_backend(
-    collectives: Collectives, usage: Usage, options: Any, _: object
-) -> CrossSiteBackend:
+def await_receipt(work: object, timeout: datetime.timedelta | None = None) -> bool:
+    """Return whether a `Work` was a pending receive. Wait for its message, or raise an error."""
+    wait = _receives.get(work)
+    if wait:
+        wait(timeout.total_seconds() if timeout else 0)
+    return wait is not None
+
+
+def create_backend(training: Training, options: Any, _: object) -> CrossSiteBackend:
     """Implement the extended API of `Backend.register_backend`."""
     ranks = options.global_ranks_in_group or list(range(options.group_size))
     if _IS_BACKEND:
-        return CrossSiteBackend(collectives, usage, ranks, options.timeout)
-    group = _CrossSiteGroup(collectives, usage, ranks, options.timeout)
+        return CrossSiteBackend(training, ranks, options.timeout)
+    group = _CrossSiteGroup(training, ranks, options.timeout)
     group._store = options.store
     return group
 
@@ -368,6 +422,11 @@ def _rooted(opts: Any, op: Any = None) -> Any:
 def _check_match(one: Tensor, other: Tensor) -> None:
     if (one.dtype, one.numel()) != (other.dtype, other.numel()):
         raise ValueError("the input and the output of a collective have different types or sizes")
+
+
+def _check_size(payload: Payload, tensors: list[Tensor]) -> None:
+    if len(payload) != size_of(tensors):
+        raise ValueError(f"{len(payload)} bytes have arrived for a tensor of {size_of(tensors)}")
 
 
 def _finish(outputs: list[Tensor], result: Payload | None) -> Any:

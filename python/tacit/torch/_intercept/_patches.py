@@ -1,25 +1,21 @@
-"""Every point at which tacit intercepts PyTorch for an unmodified script.
+"""The points at which tacit intercepts PyTorch; those for sharding are in `_fsdp` and `_zero`.
 
-PyTorch has a public hook only for optimizer steps, so other functions are wrapped.
+PyTorch has a public hook only for optimizer steps, so other functions are wrapped. `_internals`
+lists those that are private.
 """
 
 import contextlib
 import dataclasses
 import datetime
 import functools
-import importlib
 import inspect
 import os
-import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed import fsdp
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
-from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -27,15 +23,13 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError
-from .._replica import _shards
+from ..._startup import sitecustomize as children
 from .._replica._masters import optimized_parameters
-from . import _group
-from ._startup import sitecustomize as children
+from . import _fsdp, _group, _zero
 from ._training import Training
+from ._wrapping import Function, uncompiled, wraps
 
 _c10d: Any = dist.distributed_c10d
-_uncompiled: Any = torch.compiler.disable
-_Function = Callable[..., Any]
 
 
 class StepObserver(Protocol):
@@ -53,7 +47,8 @@ def install(training: Training) -> None:
     _confine_ddp(training)
     _follow_timeouts(training)
     _refuse_exec()
-    _confine_fsdp(training)
+    _fsdp.confine(training)
+    children.after_import("deepspeed", lambda: _zero.confine(training))
     _save_first_site(training)
     _follow_optimizers(training)
     _show_shared_model(training)
@@ -65,15 +60,15 @@ def observe_steps(observer: StepObserver) -> None:
     depth = 0  # activation checkpointing may nest passes
     scale: Any = None
 
-    @_wraps(torch.amp.GradScaler, "scale")
-    def _(original: _Function, scaler: Any, outputs: Any) -> Any:
+    @wraps(torch.amp.GradScaler, "scale")
+    def _(original: Function, scaler: Any, outputs: Any) -> Any:
         nonlocal scale
         result = original(scaler, outputs)
         scale = scaler._scale if scaler.is_enabled() else None
         return result
 
-    @_wraps(torch.autograd, "backward")
-    def _(original: _Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
+    @wraps(torch.autograd, "backward")
+    def _(original: Function, tensors: Any, *args: Any, **kwargs: Any) -> None:
         nonlocal depth, scale
         if depth == 0:
             observer.before_backward()
@@ -90,7 +85,7 @@ def observe_steps(observer: StepObserver) -> None:
         scale = None
         observer.after_backward(loss)
 
-    after_step = _uncompiled(lambda optimizer, *_: observer.after_step(optimizer))
+    after_step = uncompiled(lambda optimizer, *_: observer.after_step(optimizer))
 
     def before_step(optimizer: Any, *_: object) -> None:
         """Precede the script's own hooks, whose changes of the weights are then edits."""
@@ -99,14 +94,14 @@ def observe_steps(observer: StepObserver) -> None:
         hooks.move_to_end(key, last=False)
         observer.before_step(optimizer)
 
-    key = register_optimizer_step_pre_hook(_uncompiled(before_step)).id
+    key = register_optimizer_step_pre_hook(uncompiled(before_step)).id
 
 
 def observe_skipped_steps(observer: StepObserver) -> None:
     """Also report the steps that GradScaler skips. Its other steps are then reported twice."""
 
-    @_wraps(torch.amp.GradScaler, "step")
-    def _(original: _Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    @wraps(torch.amp.GradScaler, "step")
+    def _(original: Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(scaler, optimizer, *args, **kwargs)
         observer.after_step(optimizer)
         return result
@@ -115,10 +110,10 @@ def observe_skipped_steps(observer: StepObserver) -> None:
 def _route_process_groups(training: Training) -> None:
     """Give a group that spans sites tacit's backend, under the name of the requested one."""
     network = training.collectives.network
-    create = functools.partial(_group.create_backend, training.collectives, training.usage)
+    create = functools.partial(_group.create_backend, training)
     dist.Backend.register_backend(_group.NAME, create, extended_api=True, devices=["cpu"])
 
-    def init_process_group(original: _Function, *args: Any, **kwargs: Any) -> None:
+    def init_process_group(original: Function, *args: Any, **kwargs: Any) -> None:
         """Wait outside of PyTorch, which would try to reach a failed rank 0 until its timeout."""
         timeout = inspect.signature(original).bind(*args, **kwargs).arguments.get("timeout")
         timeout_s = (timeout or dist.constants.default_pg_timeout).total_seconds()
@@ -128,10 +123,10 @@ def _route_process_groups(training: Training) -> None:
 
     for module in (dist, _c10d, torch.distributed.device_mesh):
         if hasattr(module, "init_process_group"):
-            _wraps(module, "init_process_group")(init_process_group)
+            wraps(module, "init_process_group")(init_process_group)
 
-    @_wraps(_c10d, "_new_process_group_helper")
-    def _(original: _Function, *args: Any, **kwargs: Any) -> Any:
+    @wraps(_c10d, "_new_process_group_helper")
+    def _(original: Function, *args: Any, **kwargs: Any) -> Any:
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
         ranks = arguments["global_ranks_in_group"]
         if not ranks:
@@ -145,7 +140,7 @@ def _route_process_groups(training: Training) -> None:
         device = arguments.get("device_id")
         if device and device.type not in requested.get_device_backend_map():
             device = arguments["device_id"] = None  # as for tacit's Gloo groups, beside an XPU
-        if network.rank not in ranks or not _spans_sites(training, ranks):
+        if network.rank not in ranks or not network.spans_sites(ranks):
             return original(**arguments)
         if ranks != sorted(ranks):
             raise ConfigError("the ranks of a process group that spans sites must be sorted")
@@ -159,19 +154,20 @@ def _route_process_groups(training: Training) -> None:
             group.bound_device_id = device  # the groups within a site inherit it
         return group, store
 
-    @_wraps(cast(Any, dist).Work, "wait")
-    def _(original: _Function, work: Any, *args: Any, **kwargs: Any) -> Any:
-        """Drop a needless timeout, which the `Work` of tacit's backend would reject."""
-        if (args or kwargs) and _group.has_created(work):
+    @wraps(cast(Any, dist).Work, "wait")
+    def _(original: Function, work: Any, *args: Any, **kwargs: Any) -> Any:
+        """Wait in Python, and drop the timeout, which the `Work` of tacit's backend rejects."""
+        is_receive = _group.await_receipt(work, *args, **kwargs)
+        if is_receive or ((args or kwargs) and _group.has_created(work)):
             return original(work)
         return original(work, *args, **kwargs)
 
-    @_wraps(cast(Any, dist).Work, "is_completed")
-    def _(original: _Function, work: Any) -> bool:
+    @wraps(cast(Any, dist).Work, "is_completed")
+    def _(original: Function, work: Any) -> bool:
         """PyTorch 2.15 does not ask a backend in Python."""
         return original(work) or _group.has_created(work)
 
-    def split_group(original: _Function, *args: Any, **kwargs: Any) -> Any:
+    def split_group(original: Function, *args: Any, **kwargs: Any) -> Any:
         """Create new groups instead, because only some of them may need tacit's backend."""
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
         parent: Any = arguments.get("parent_pg") or dist.group.WORLD
@@ -194,7 +190,7 @@ def _route_process_groups(training: Training) -> None:
 
     for module in (dist, _c10d, torch.distributed.device_mesh):
         if hasattr(module, "split_group"):
-            _wraps(module, "split_group")(split_group)
+            wraps(module, "split_group")(split_group)
 
 
 @contextlib.contextmanager
@@ -215,7 +211,7 @@ def _without_debug_wrapper() -> Iterator[None]:
 def _repeat_object_gathers(training: Training) -> None:
     """They gather sizes and then bytes, which do not match if a rank is lost in between."""
 
-    def gather_objects(original: _Function, *args: Any, **kwargs: Any) -> Any:
+    def gather_objects(original: Function, *args: Any, **kwargs: Any) -> Any:
         while True:
             with training.collectives.recording_generations() as generations:
                 try:
@@ -228,18 +224,18 @@ def _repeat_object_gathers(training: Training) -> None:
 
     for module in (dist, _c10d):
         for name in ("all_gather_object", "gather_object"):
-            _wraps(module, name)(gather_objects)
+            wraps(module, name)(gather_objects)
 
 
 def _confine_ddp(training: Training) -> None:
     """Let DDP average gradients and broadcast buffers only within the site."""
 
-    @_wraps(torch.nn.parallel.distributed, "_get_default_group")  # copies of a wrapper use it too
-    def _(original: _Function) -> Any:
+    @wraps(torch.nn.parallel.distributed, "_get_default_group")  # copies of a wrapper use it too
+    def _(original: Function) -> Any:
         return training.ranks.device_group
 
-    @_wraps(DistributedDataParallel, "__init__")
-    def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> None:
+    @wraps(DistributedDataParallel, "__init__")
+    def _(original: Function, wrapper: Any, *args: Any, **kwargs: Any) -> None:
         arguments = inspect.signature(original).bind(wrapper, *args, **kwargs).arguments
         mesh = arguments.get("device_mesh")
         group = arguments.get("process_group") if mesh is None else mesh.get_group()
@@ -258,23 +254,23 @@ def _confine_ddp(training: Training) -> None:
                 "torch._dynamo.config.optimize_ddp at its default, and turn compiled autograd off"
             )
 
-    @_wraps(DistributedDataParallel, "__setstate__")
-    def _(original: _Function, wrapper: Any, state: Any) -> None:
+    @wraps(DistributedDataParallel, "__setstate__")
+    def _(original: Function, wrapper: Any, state: Any) -> None:
         original(wrapper, state)
         training.add_copy(wrapper)
 
-    @_wraps(DistributedDataParallel, "_pre_forward")
-    def _(original: _Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+    @wraps(DistributedDataParallel, "_pre_forward")
+    def _(original: Function, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
         training.before_forward(wrapper.module)
         return original(wrapper, *args, **kwargs)
 
-    @_wraps(cast(Any, dist).Reducer, "prepare_for_backward")
-    def _(original: _Function, reducer: object, outputs: object) -> None:
+    @wraps(cast(Any, dist).Reducer, "prepare_for_backward")
+    def _(original: Function, reducer: object, outputs: object) -> None:
         original(reducer, outputs)
         training.arm(reducer)
 
-    @_wraps(DistributedDataParallel, "register_comm_hook")
-    def _(original: _Function, wrapper: Any, state: Any, hook: _Function) -> None:
+    @wraps(DistributedDataParallel, "register_comm_hook")
+    def _(original: Function, wrapper: Any, state: Any, hook: Function) -> None:
         site = wrapper.process_group
 
         @functools.wraps(hook)
@@ -292,8 +288,8 @@ def _confine_ddp(training: Training) -> None:
                 state.process_group = site
             original(wrapper, state, hook)
 
-    @_wraps(DistributedDataParallel, "join_hook")
-    def _(original: _Function, wrapper: Any, **kwargs: Any) -> Any:
+    @wraps(DistributedDataParallel, "join_hook")
+    def _(original: Function, wrapper: Any, **kwargs: Any) -> Any:
         hook = original(wrapper, **kwargs)
         if wrapper.process_group is training.ranks.device_group:
             hook.main_hook = _refuse_uneven_inputs  # on a rank that has run out of data
@@ -303,7 +299,7 @@ def _confine_ddp(training: Training) -> None:
 def _follow_timeouts(training: Training) -> None:
     """Apply a new timeout of DDP's group to all that replaces its all-reduce."""
 
-    def set_timeout(original: _Function, timeout: datetime.timedelta, group: Any = None) -> None:
+    def set_timeout(original: Function, timeout: datetime.timedelta, group: Any = None) -> None:
         world = dist.group.WORLD
         if not _is_cross_site(training, group or world):
             original(timeout, group)
@@ -317,68 +313,20 @@ def _follow_timeouts(training: Training) -> None:
 
     for module, name in ((dist, "set_timeout"), (_c10d, "set_timeout"), (_c10d, "_set_pg_timeout")):
         if hasattr(module, name):
-            _wraps(module, name)(set_timeout)
+            wraps(module, name)(set_timeout)
 
 
 def _refuse_exec() -> None:
     """Keep the script from replacing this process, as with torchrun. The others call these two."""
     rank_pid = os.getpid()
 
-    def execute(original: _Function, *args: Any, **kwargs: Any) -> None:
+    def execute(original: Function, *args: Any, **kwargs: Any) -> None:
         if os.getpid() == rank_pid:
             raise ConfigError(children.REFUSAL)
         original(*args, **kwargs)
 
     for name in ("execv", "execve"):
-        _wraps(os, name)(execute)
-
-
-def _confine_fsdp(training: Training) -> None:
-    """Let `fully_shard` replicate only within the site, and refuse to shard across sites."""
-    sites = training.collectives.network.sites
-    confined: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
-    before_forward = _uncompiled(lambda module, _: training.before_forward(module))
-
-    @functools.cache
-    def site_mesh(mesh: Any) -> Any:
-        if mesh.ndim != 2 or any(_spans_sites(training, row) for row in mesh.mesh.tolist()):
-            _refuse_sharding("fully_shard")
-        if mesh.mesh.flatten().tolist() != sum(sites, []) or len(set(map(len, sites))) > 1:
-            raise ConfigError("fully_shard needs equal sites, and a mesh of all ranks in order")
-        names = mesh.mesh_dim_names
-        if mesh.size(0) == len(sites):
-            return mesh[names[1]]
-        ranks = mesh.mesh.view(len(sites), -1, mesh.size(1))
-        return DeviceMesh(mesh.device_type, ranks, mesh_dim_names=("site", *names))[names]
-
-    def fully_shard(original: _Function, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
-        if mesh is None:
-            _refuse_sharding("fully_shard")
-        if not _spans_sites(training, mesh.mesh.flatten().tolist()):
-            return original(module, mesh=mesh, **kwargs)
-        result = original(module, mesh=site_mesh(mesh), **kwargs)
-        for one in module if isinstance(module, list) else [module]:
-            training.add_sharded(one)
-            confined.add(one)
-            _shards.uncopied(one.register_forward_pre_hook(before_forward, prepend=True))
-        return result
-
-    def set_divide_factor(original: _Function, module: Any, factor: float) -> None:
-        """Allow for the mean over the sites, which takes the place of their sum."""
-        original(module, factor)
-        if module in confined:
-            module.set_all_reduce_hook(lambda gradients: gradients.mul_(len(sites)))
-
-    with contextlib.suppress(AttributeError):  # earlier releases always average the replicas
-        _wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
-
-    for name in ("torch.distributed._composable.fsdp", "torch.distributed.fsdp"):
-        with contextlib.suppress(ImportError, AttributeError):  # it has moved between versions
-            _wraps(importlib.import_module(name), "fully_shard")(fully_shard)
-
-    @_wraps(FullyShardedDataParallel, "__init__")
-    def _(*args: Any, **kwargs: Any) -> None:
-        _refuse_sharding("FullyShardedDataParallel")
+        wraps(os, name)(execute)
 
 
 def _save_first_site(training: Training) -> None:
@@ -387,8 +335,8 @@ def _save_first_site(training: Training) -> None:
     survivors = training.collectives.survivors
     has_own_entries = False  # on a rank of another site, such as the state of its data loader
 
-    @_wraps(DefaultSavePlanner, "create_global_plan")
-    def _(original: _Function, planner: Any, all_plans: list[Any]) -> Any:
+    @wraps(DefaultSavePlanner, "create_global_plan")
+    def _(original: Function, planner: Any, all_plans: list[Any]) -> Any:
         nonlocal has_own_entries
         is_global = len(all_plans) == network.size
         members = survivors.latest()
@@ -408,24 +356,27 @@ def _save_first_site(training: Training) -> None:
 def _follow_optimizers(training: Training) -> None:
     """Keep the sites' steps and learning rates equal, although gradients and statistics differ."""
 
-    @_wraps(Optimizer, "__init__")
-    def _(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
+    @wraps(Optimizer, "__init__")
+    def _(original: Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
-            _refuse_sharding("ZeroRedundancyOptimizer")
+            raise ConfigError(
+                "ZeroRedundancyOptimizer is not supported, because it would send the whole model "
+                "between the sites in every step. Use the plain optimizer, or fully_shard"
+            )
         original(optimizer, *args, **kwargs)
         training.add_optimizer(optimizer)
 
-    @_wraps(torch.amp.GradScaler, "_maybe_opt_step")
+    @wraps(torch.amp.GradScaler, "_maybe_opt_step")
     def _(
-        original: _Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
+        original: Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
     ) -> Any:
         if training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values()):
             with _without_gradients(optimizer):
                 return optimizer.step(*args, **kwargs)
         return original(scaler, optimizer, state, *args, **kwargs)
 
-    @_wraps(ReduceLROnPlateau, "step")
-    def _(original: _Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
+    @wraps(ReduceLROnPlateau, "step")
+    def _(original: Function, scheduler: Any, metrics: Any, *args: Any, **kwargs: Any) -> None:
         if training.synchronizes(scheduler.optimizer):
             metrics = training.collectives.gather("ReduceLROnPlateau.step", float(metrics))[0]
         original(scheduler, metrics, *args, **kwargs)
@@ -434,28 +385,28 @@ def _follow_optimizers(training: Training) -> None:
 def _show_shared_model(training: Training) -> None:
     """Cover the ways to the weights that follow a pass without a step, besides `state_dict`."""
 
-    @_wraps(torch.nn.Module, "load_state_dict")
-    def _(original: _Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
+    @wraps(torch.nn.Module, "load_state_dict")
+    def _(original: Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
         training.before_load(module)
         return original(module, *args, **kwargs)
 
-    @_wraps(torch.nn.Module, "eval")
-    def _(original: _Function, module: torch.nn.Module) -> Any:
+    @wraps(torch.nn.Module, "eval")
+    def _(original: Function, module: torch.nn.Module) -> Any:
         training.before_evaluation(module)
         return original(module)
 
-    @_wraps(torch, "save")
-    def _(original: _Function, obj: object, *args: Any, **kwargs: Any) -> None:
+    @wraps(torch, "save")
+    def _(original: Function, obj: object, *args: Any, **kwargs: Any) -> None:
         if any(isinstance(one, torch.nn.Module | torch.nn.Parameter) for one in tree_leaves(obj)):
             training.before_access()
         original(obj, *args, **kwargs)
 
-    def access_state(original: _Function, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    def access_state(original: Function, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         training.before_optimizer_access()
         return original(optimizer, *args, **kwargs)
 
     for name in ("state_dict", "load_state_dict"):
-        _wraps(Optimizer, name)(access_state)
+        wraps(Optimizer, name)(access_state)
 
 
 @contextlib.contextmanager
@@ -469,26 +420,6 @@ def _without_gradients(optimizer: Optimizer) -> Iterator[None]:
         parameter.grad = gradient
 
 
-def _wraps(owner: object, name: str) -> Callable[[_Function], None]:
-    """Replace a function with the decorated one, whose first argument is the original."""
-    original = getattr(owner, name)
-
-    def replace(replacement: _Function) -> None:
-        @functools.wraps(original)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return replacement(original, *args, **kwargs)
-
-        # PyTorch 2.6 would follow this attribute of an earlier wrapper, and bypass the new one.
-        vars(wrapper).pop("_torchdynamo_orig_callable", None)
-        setattr(owner, name, _uncompiled(wrapper))
-
-    return replace
-
-
-def _spans_sites(training: Training, ranks: Iterable[int]) -> bool:
-    return len(set(map(training.collectives.network.site_of, ranks))) > 1
-
-
 def _backend_of(group: Any) -> _group.CrossSiteBackend:
     """Return the backend of a group that spans sites. None is the default group."""
     spanning: Any = group or dist.group.WORLD
@@ -496,8 +427,8 @@ def _backend_of(group: Any) -> _group.CrossSiteBackend:
 
 
 def _is_cross_site(training: Training, group: object) -> bool:
-    return isinstance(group, dist.ProcessGroup) and _spans_sites(
-        training, dist.get_process_group_ranks(group)
+    return isinstance(group, dist.ProcessGroup) and training.collectives.network.spans_sites(
+        dist.get_process_group_ranks(group)
     )
 
 
@@ -505,13 +436,4 @@ def _refuse_uneven_inputs() -> NoReturn:
     raise ConfigError(
         "join() is not supported with uneven inputs. Give all ranks the same number of steps, as "
         "DistributedSampler does"
-    )
-
-
-def _refuse_sharding(name: str) -> NoReturn:
-    raise ConfigError(
-        f"this use of {name} is not supported, because sharding across sites would send the whole "
-        "model between them in every step. "
-        "Use DistributedDataParallel with a plain optimizer, or fully_shard with a two-dimensional "
-        "mesh that replicates across the sites and shards within each"
     )

@@ -13,8 +13,10 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ..._errors import ConfigError, Error, inform, warn
+from ..._startup import sitecustomize as children
 from .._job._collectives import Collectives, Transfer, Usage
 from .._job._copies import copy_weights
+from .._job._mailbox import Mailbox
 from .._replica import _shards
 from .._replica._masters import optimized_parameters
 from .._replica._optimizers import find_weight_copy
@@ -25,15 +27,16 @@ from .._sync._driver import Circumstances
 from .._sync._part import UNSEEN_BACKWARD, Part, Stage
 from .._sync._statistics import averaged_statistics
 from ._checks import StartChecks
-from ._startup import sitecustomize as children
 from ._status import Status, Traffic
-from ._wrapped import WrappedModel
+from ._wrapped import ReplicatedModel, ShardedModel, WrappedModel
+from ._wrapping import uncompiled
 
 _MAX_PARTS = 16
 _NOT_ATTACHED = (
-    "no optimizer gets gradients through DistributedDataParallel or fully_shard across all ranks, "
-    "so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, Accelerate "
-    "needs ACCELERATE_USE_CPU=1. DeepSpeed and a hand-written all-reduce are not supported"
+    "no optimizer gets gradients through DistributedDataParallel, FSDP2 or DeepSpeed across all "
+    "ranks, so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, "
+    "Accelerate needs ACCELERATE_USE_CPU=1. If the script averages the gradients itself, wrap the "
+    "model in DistributedDataParallel too"
 )
 
 
@@ -45,6 +48,7 @@ class Training:
         checks: Those before an optimizer's first update.
         group: The process group that the script has last passed to DDP, or None for the default.
         has_begun: Whether the script has called `init_process_group`.
+        sharding_note: Explains that sharding has been confined to the sites, if it has.
     """
 
     current: ClassVar["Training | None"] = None
@@ -52,9 +56,11 @@ class Training:
     def __init__(self, collectives: Collectives) -> None:
         self.collectives = collectives
         self.usage = Usage(warns=collectives.network.rank == 0)
+        self.mailbox = Mailbox(collectives)
         self.checks = StartChecks(collectives)
         self.group: Any = None
         self.has_begun = False
+        self.sharding_note = ""
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
         self._models: weakref.WeakKeyDictionary[Module, WrappedModel] = weakref.WeakKeyDictionary()
         self._optimizers: list[weakref.ref[Optimizer]] = []
@@ -96,24 +102,38 @@ class Training:
             [tensor for name, tensor in named if name not in wrapper.parameters_to_ignore]
             for named in (module.named_parameters(), module.named_buffers())
         )
-        self._close(self._parts_of(parameters))
-        self._close_abandoned()
-        differed = copy_weights(
-            self.collectives, parameters + (buffers if _syncs_buffers(wrapper) else [])
-        )
-        if differed and not self._parts:
-            self.checks.warn_of_loads()
-        self._add_model(module, WrappedModel(wrapper, parameters))
+        self._replace_model(parameters, buffers if _syncs_buffers(wrapper) else [])
+        self._add_model(module, ReplicatedModel(wrapper, parameters))
 
     def add_copy(self, wrapper: Any) -> None:
         """Add a copy of a wrapper. Any rank may call this alone, as for a moving average."""
-        self._add_model(wrapper.module, WrappedModel(wrapper, wrapper.parameters()))
+        self._add_model(wrapper.module, ReplicatedModel(wrapper, wrapper.parameters()))
 
-    def add_sharded(self, module: Module) -> None:
+    def add_sharded(self, module: Module, model: ShardedModel) -> None:
         """Add a module that is sharded within its site, in place of its submodules."""
         for child in module.modules():
             self._models.pop(child, None)
-        self._add_model(module, WrappedModel())
+        self._add_model(module, model)
+        self._observe_forward(module)
+
+    def add_engine(self, module: Module, model: WrappedModel | None) -> None:
+        """Complete the initial broadcast of DeepSpeed, and add the model if it is trained."""
+        self._replace_model(list(module.parameters()), [])
+        if model is not None:
+            self._add_model(module, model)
+            self._observe_forward(module)
+
+    def note_sharding(self, name: str) -> None:
+        """Say once that the script's sharding spans only the site."""
+        network = self.collectives.network
+        is_first = not self.sharding_note
+        self.sharding_note = (
+            f"{name} shards within each site instead of across all {network.size} ranks, so the "
+            f"{len(network.sites[network.site])} of this site hold the whole model and its "
+            "optimizer's state"
+        )
+        if is_first and network.is_first_of_site:
+            inform(self.sharding_note)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers = [one for one in self._optimizers if one() is not None]
@@ -127,13 +147,15 @@ class Training:
 
     def arm(self, reducer: object) -> None:
         """Note that a reducer of DDP expects a backward pass."""
-        for model in self._models.values():
+        for model in self._replicated_models().values():
             model.arm(reducer)
 
     def before_forward(self, module: Module) -> None:
-        """Any rank may call this alone."""
+        """Any rank may call this alone, if it could without tacit."""
         if (model := self._models.get(module)) is None:
             return
+        if isinstance(model, ShardedModel) and not model.is_checked:
+            self._check_shards(module, model)
         model.before_forward(self.usage, module.training or torch.is_grad_enabled())
         for part in self._parts:
             if not part.ids.isdisjoint(model.parameters):
@@ -156,30 +178,37 @@ class Training:
 
     def after_backward(self, loss: torch.Tensor | None) -> None:
         self._backward_passes += 1
-        models = [one for module, one in self._models.items() if one.after_backward(module)]
-        if models and self._is_averaged:
-            raise ConfigError("the script must not train within averaged_model()")
-        computed = {key for model in models for key in model.parameters}
-        reduced = {key for model in models if model.is_reduced for key in model.parameters}
-        equal = {key for one in models if self._needs_equal_weights(one) for key in one.parameters}
-        self._close(
-            [
-                part
-                for part in self._parts
-                if part.ids & reduced
-                and (part.was_replaced() or (part.ids & equal and not part.has_equal_weights))
-            ]
-        )
-        for reference in reversed(self._optimizers):  # the newest one is most likely in use
-            if (optimizer := reference()) is not None:
-                self._attach(optimizer, reduced)
-        for part in self._parts:
-            if part.ids & computed:
-                part.after_backward(loss, is_reduced=bool(part.ids & reduced))
-        for model in models:
-            if model.passes.bit_count() == 1:  # 1, 2, 4, ...
-                model.check_unattached(self._parts)
-        self._weights = self.usage.weights  # the pass may be the closure of a step
+        models = [one for module, one in self._models.items() if one.after_backward(module, loss)]
+        self._update_parts(models)
+        self._report_gradients(models, loss)
+
+    def after_reduction(self, model: WrappedModel, loss: torch.Tensor | None = None) -> None:
+        """Follow a reduction of gradients that is not a part of the backward pass."""
+        model.is_reduced = True
+        self._update_parts([model])
+        is_needed = any(part.needs_gradients for part in self._parts_of(model.parameters.values()))
+        with model.reduced_gradients(self.ranks) if is_needed else contextlib.nullcontext():
+            self._report_gradients([model], loss)
+
+    def before_all_reduce(self, tensor: torch.Tensor) -> bool:
+        """Return whether a sum over all ranks has gradients, and so can stay within the site.
+
+        If DDP has not averaged them, the first such call stands for that.
+        """
+        for module, model in self._replicated_models().items():
+            if not (gradients := model.find_gradients(tensor)):
+                continue
+            if model.is_bypassed:
+                self._observe_layers(module, model)
+            if not model.is_reduced:
+                owners = [
+                    p for one in gradients for p in model.parameters.values() if p.grad is one
+                ]
+                self.after_reduction(model)
+                means = [torch.zeros_like(p) if p.grad is None else p.grad for p in owners]
+                tensor.data.copy_(torch.cat([one.reshape(-1) for one in means]).view_as(tensor))
+            return True
+        return False
 
     def before_step(self, optimizer: Optimizer) -> None:
         for model in self._models.values():
@@ -194,6 +223,9 @@ class Training:
 
     def after_step(self, optimizer: Optimizer) -> None:
         self.usage.is_distributing = False
+        stepped = set(map(id, optimized_parameters(optimizer)))
+        for model in self._replicated_models().values():
+            model.has_gradients &= stepped.isdisjoint(model.parameters)
         if self._backward_passes and not (self._parts or self.usage.step):
             self._unattached_steps += 1
             if not self._models or self._unattached_steps > _MAX_PARTS:
@@ -230,6 +262,8 @@ class Training:
         self.checks.has_loaded = True
         for model in self._models.values():
             model.unattached = {}
+            if isinstance(model, ShardedModel) and not model.passes:
+                model.is_checked = False
         for part in self._parts_of(module.parameters()):
             part.before_load()
 
@@ -307,6 +341,76 @@ class Training:
             status.close()
         while self._parts:
             self._remove(self._parts[-1])
+
+    def _update_parts(self, models: list[WrappedModel]) -> None:
+        """Give the parameters with new gradients a part, or a new one if they need that."""
+        if models and self._is_averaged:
+            raise ConfigError("the script must not train within averaged_model()")
+        reduced = {key for model in models if model.is_reduced for key in model.parameters}
+        equal = {key for one in models if self._needs_equal_weights(one) for key in one.parameters}
+        self._close(
+            [
+                part
+                for part in self._parts
+                if part.ids & reduced
+                and (part.was_replaced() or (part.ids & equal and not part.has_equal_weights))
+            ]
+        )
+        for reference in reversed(self._optimizers):  # the newest one is most likely in use
+            if (optimizer := reference()) is not None:
+                self._attach(optimizer, reduced)
+
+    def _report_gradients(self, models: list[WrappedModel], loss: torch.Tensor | None) -> None:
+        for part in self._parts:
+            own = [model for model in models if not part.ids.isdisjoint(model.parameters)]
+            if own:
+                part.after_backward(loss, is_reduced=any(model.is_reduced for model in own))
+        for model in models:
+            if model.passes.bit_count() == 1:  # 1, 2, 4, ...
+                model.check_unattached(self._parts)
+        self._weights = self.usage.weights  # the pass may be the closure of a step
+
+    def _replace_model(self, parameters: list[torch.Tensor], buffers: list[torch.Tensor]) -> None:
+        """End the parts that a new wrapper makes obsolete, and copy rank 0's tensors."""
+        self._close(self._parts_of(parameters))
+        self._close_abandoned()
+        if copy_weights(self.collectives, parameters + buffers) and not self._parts:
+            self.checks.warn_of_loads()
+
+    def _check_shards(self, module: Module, model: ShardedModel) -> None:
+        """Before training, copy the first site's weights, which may be the only ones loaded."""
+        if not (model.had_global_forward or (module.training and torch.is_grad_enabled())):
+            return
+        model.is_checked = True
+        _shards.reshard(module)
+        parameters = list(module.parameters())
+        if not self._parts_of(parameters) and copy_weights(self.collectives, parameters):
+            self.checks.warn_of_loads()
+        self._step_begin_s = time.monotonic()
+
+    def _observe_forward(self, module: Module) -> None:
+        hook = uncompiled(lambda called, _: self.before_forward(called))
+        _shards.uncopied(module.register_forward_pre_hook(hook, prepend=True))
+
+    def _observe_layers(self, module: Module, model: ReplicatedModel) -> None:
+        """Let the first layer that a training pass calls stand for the wrapper."""
+        model.is_bypassed = False
+        reference = weakref.ref(module)
+
+        def hook(*_: object) -> None:
+            if (
+                torch.is_grad_enabled()
+                and not model.is_in_pass
+                and (root := reference()) is not None
+            ):
+                self.before_forward(root)
+
+        for layer in module.modules():
+            if any(p.requires_grad for p in layer.parameters(recurse=False)):
+                _shards.uncopied(layer.register_forward_pre_hook(uncompiled(hook), prepend=True))
+
+    def _replicated_models(self) -> dict[Module, ReplicatedModel]:
+        return {key: one for key, one in self._models.items() if isinstance(one, ReplicatedModel)}
 
     def _count_step(self, part: Part) -> None:
         """Count the steps of several optimizers as one, until one of them takes another."""
@@ -390,8 +494,12 @@ class Training:
         circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
-        for module, model in models.items():
-            if module not in self._buffers and _has_broadcast_buffers(model.wrapper):
+        for module, model in self._replicated_models().items():
+            if (
+                module in models
+                and module not in self._buffers
+                and _has_broadcast_buffers(model.wrapper)
+            ):
                 self._buffers[module] = part, Buffers(self.collectives, model.wrapper)
         self._step_begin_s = time.monotonic() - step_s
         self.usage.parameters = sum(

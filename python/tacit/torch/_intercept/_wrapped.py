@@ -1,7 +1,8 @@
-"""Follows the passes of a module that the script has wrapped with DDP or sharded."""
+"""Follows the passes of a module that the script has passed to DDP, FSDP or DeepSpeed."""
 
+import contextlib
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -12,7 +13,9 @@ from ..._errors import ConfigError
 from .._job._collectives import Transfer, Usage
 from .._replica import _shards
 from .._replica._checksums import checksum
+from .._replica._deepspeed import ZeroOptimizer
 from .._replica._masters import optimized_parameters
+from .._replica._ranks import Ranks
 from .._sync._part import Part
 
 _MAX_PASSES_PER_STEP = 256
@@ -21,12 +24,10 @@ _MAX_PASSES_PER_STEP = 256
 class WrappedModel:
     """The gradients that PyTorch would have averaged over all ranks for one module."""
 
-    def __init__(self, wrapper: Any = None, parameters: Iterable[torch.Tensor] = ()) -> None:
-        self._wrapper = None if wrapper is None else weakref.ref(wrapper)
+    def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._versions: list[object] = []
-        self._is_in_pass = False  # a forward pass in training awaits its backward pass
+        self.is_in_pass = False  # a forward pass in training awaits its backward pass
         self._earlier_features: Transfer | None = None  # from before that
-        self._is_armed = False  # DDP will average the next gradients
         self._frozen_checksums: list[int] = []  # from before the forward pass
         self._next_check = 0  # the step in which to compare them: 0, 1, 2, 4, ...
         parameters = list(parameters)
@@ -39,27 +40,19 @@ class WrappedModel:
         self.unattached: dict[int, int] = {}  # checksums of parameters that no optimizer steps
 
     @property
-    def wrapper(self) -> Any:
-        return self._wrapper and self._wrapper()
-
-    @property
     def is_abandoned(self) -> bool:
-        return self._wrapper is not None and self._wrapper() is None
-
-    def arm(self, reducer: object) -> None:
-        if getattr(self.wrapper, "reducer", None) is reducer:
-            self._is_armed = True
+        return False
 
     def before_forward(self, usage: Usage, is_training: bool) -> None:
-        if not self._is_in_pass:
+        if not self.is_in_pass:
             self._earlier_features = usage.features
-        self._is_in_pass = is_training
+        self.is_in_pass = is_training
         is_due = torch.is_grad_enabled() and usage.step >= self._next_check
         if is_due and self.parameters:
             self._frozen_checksums = self._checksum_frozen()
 
     def before_backward(self, usage: Usage) -> None:
-        if self._is_in_pass and usage.features is not self._earlier_features:
+        if self.is_in_pass and usage.features is not self._earlier_features:
             self.features = usage.features
         if self._frozen_checksums:
             self.changes_frozen |= self._frozen_checksums != self._checksum_frozen()
@@ -67,18 +60,18 @@ class WrappedModel:
             self._next_check = 1 << usage.step.bit_length()
         self._versions = self._gradient_versions()
 
-    def after_backward(self, module: Module) -> bool:
+    def after_backward(self, module: Module, loss: torch.Tensor | None) -> bool:
         """Return whether the module has new gradients."""
-        if not self.parameters:  # FSDP replaces them until its first pass
-            _shards.reshard(module)
-            self.parameters = {id(p): p for p in module.parameters()}
         if self.is_abandoned or self._gradient_versions() == self._versions:
             return False
-        self.is_reduced = self._is_armed or self._wrapper is None
-        self._is_armed = False
-        self._is_in_pass = False
+        self.is_reduced = True
+        self.is_in_pass = False
         self.passes += 1
         return True
+
+    def reduced_gradients(self, ranks: Ranks) -> contextlib.AbstractContextManager[None]:
+        """Put the site's mean gradients in `.grad` for a block, which may change them."""
+        return contextlib.nullcontext()
 
     def has_unseen_gradients(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer has gradients, although no backward pass has been seen."""
@@ -110,3 +103,135 @@ class WrappedModel:
     def _gradient_versions(self) -> list[object]:
         gradients = (p.grad for p in self.parameters.values())
         return [(id(one), _shards.local(one)._version) for one in gradients if one is not None]
+
+
+class ReplicatedModel(WrappedModel):
+    """A module in a DistributedDataParallel, whose gradients the script may all-reduce itself.
+
+    Attributes:
+        has_gradients: Whether a backward pass has followed the last step.
+        is_bypassed: Whether the script has never called the wrapper, as with LoRA in sd-scripts.
+    """
+
+    def __init__(self, wrapper: Any, parameters: Iterable[torch.Tensor]) -> None:
+        super().__init__(parameters)
+        self.has_gradients = False
+        self.is_bypassed = True
+        self._wrapper = weakref.ref(wrapper)
+        self._is_armed = False  # DDP will average the next gradients
+        self._next_gradient = 0  # which the script most likely all-reduces next
+
+    @property
+    def wrapper(self) -> Any:
+        return self._wrapper()
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._wrapper() is None
+
+    def arm(self, reducer: object) -> None:
+        if getattr(self.wrapper, "reducer", None) is reducer:
+            self._is_armed = True
+
+    def before_forward(self, usage: Usage, is_training: bool) -> None:
+        self.is_bypassed = False
+        super().before_forward(usage, is_training)
+
+    def after_backward(self, module: Module, loss: torch.Tensor | None) -> bool:
+        if not super().after_backward(module, loss):
+            return False
+        self.is_reduced = self._is_armed
+        self.has_gradients = True
+        self._is_armed = False
+        self._next_gradient = 0
+        return True
+
+    @contextlib.contextmanager
+    def reduced_gradients(self, ranks: Ranks) -> Iterator[None]:
+        for gradient in self._gradients():
+            ranks.sum(gradient).div_(ranks.size)
+        yield
+
+    def find_gradients(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Return the consecutive gradients that a tensor holds, if it does. It may be a copy."""
+        gradients = self._gradients() if self.has_gradients and tensor.numel() > 1 else []
+        for offset in range(len(gradients)):
+            first = (self._next_gradient + offset) % len(gradients)
+            if found := _held_prefix(tensor, gradients[first:]):
+                self._next_gradient = first + len(found)
+                return found
+        return []
+
+    def _gradients(self) -> list[torch.Tensor]:
+        gradients = (p.grad for p in self.parameters.values())
+        return [one for one in gradients if one is not None and not one.is_sparse]
+
+
+class ShardedModel(WrappedModel):
+    """A module that FSDP shards or replicates within the site.
+
+    Attributes:
+        had_global_forward: Whether all ranks would have taken part in any forward pass.
+        is_checked: Whether the sites have compared their weights since the last load.
+    """
+
+    def __init__(self, had_global_forward: bool) -> None:
+        super().__init__()
+        self.had_global_forward = had_global_forward
+        self.is_checked = False
+
+    def after_backward(self, module: Module, loss: torch.Tensor | None) -> bool:
+        if not self.parameters:  # FSDP replaces them until its first pass
+            _shards.reshard(module)
+            self.parameters = {id(p): p for p in module.parameters()}
+        return super().after_backward(module, loss)
+
+
+class EngineModel(WrappedModel):
+    """The module of a DeepSpeed engine, whose gradients are complete only just before its step."""
+
+    def __init__(self, optimizer: ZeroOptimizer, parameters: Iterable[torch.Tensor]) -> None:
+        super().__init__(parameters)
+        self._optimizer = weakref.ref(optimizer)  # it leads to the module
+        self._losses: list[torch.Tensor] = []
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self._optimizer() is None
+
+    def after_backward(self, module: Module, loss: torch.Tensor | None) -> bool:
+        if self.is_in_pass and loss is not None and (optimizer := self._optimizer()):
+            self._losses.append(loss / optimizer.zero.loss_scale)
+        self.is_in_pass = False
+        return False
+
+    def take_loss(self) -> torch.Tensor | None:
+        """End a step's passes, and return the sum of their losses."""
+        losses = self._losses
+        self._losses = []
+        self.passes += 1
+        return torch.stack(losses).sum() if losses else None
+
+    def reduced_gradients(self, ranks: Ranks) -> contextlib.AbstractContextManager[None]:
+        optimizer = self._optimizer()
+        assert optimizer is not None
+        return optimizer.full_gradients()
+
+
+def _held_prefix(tensor: torch.Tensor, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the first few gradients if they have the tensor's elements, or else none."""
+    prefix = []
+    missing = tensor.numel()
+    for gradient in gradients:
+        if missing <= 0:
+            break
+        prefix.append(gradient)
+        missing -= gradient.numel()
+    if missing or tensor.is_sparse:
+        return []
+    parts = tensor.detach().reshape(-1).split_with_sizes([one.numel() for one in prefix])
+    is_equal = all(
+        torch.allclose(part, gradient.reshape(-1).to(part), rtol=0, atol=0, equal_nan=True)
+        for part, gradient in zip(parts, prefix)
+    )
+    return prefix if is_equal else []

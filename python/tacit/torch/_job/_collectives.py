@@ -328,7 +328,7 @@ class Usage:
     Attributes:
         step: The optimizer steps so far.
         parameters: The number of trained parameters.
-        features: The latest gather of a floating-point matrix, which may hold activations.
+        features: The latest exchange of a floating-point matrix, which may hold activations.
         weights: The latest collective that may have distributed a rank's own weights.
         is_distributing: Whether an optimizer that divides the parameters is in its step.
     """
@@ -349,7 +349,7 @@ class Usage:
             return
         if tensor.numel() > _MAX_METRICS:
             self.weights = Transfer(operation, script_location())
-        if operation == "all_gather" and tensor.dim() > 1 and tensor.shape[-1] > 1:
+        if operation != "broadcast" and tensor.dim() > 1 and tensor.shape[-1] > 1:
             self.features = Transfer(operation, script_location())
 
     def count(self, operation: str, size: int) -> None:

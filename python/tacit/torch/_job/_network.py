@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NoReturn
 
 from ..._errors import PeerLostError
@@ -55,6 +55,9 @@ class Network:
 
     def site_of(self, rank: int) -> int:
         return int(self._ranks[rank]["site"])
+
+    def spans_sites(self, ranks: Iterable[int]) -> bool:
+        return len(set(map(self.site_of, ranks))) > 1
 
     def name(self, rank: int) -> str:
         return f"rank {rank} on {self._ranks[rank]['host']}"

@@ -14,6 +14,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ..._command import process_tree
 from ..._errors import Error, inform, warn
 from .._device import _streams
 from .._job._store import LOOPBACK
@@ -160,15 +161,7 @@ def _stop(launchers: list[subprocess.Popen[bytes]]) -> None:
         try:
             launcher.wait(deadline_s - time.monotonic())
         except subprocess.TimeoutExpired:
-            for pid in _process_tree(launcher.pid):
+            for pid in process_tree(launcher.pid):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             launcher.wait()
-
-
-def _process_tree(pid: int) -> list[int]:
-    children: list[str] = []
-    with contextlib.suppress(OSError):  # it has exited
-        for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
-            children += path.read_text().split()
-    return [pid, *(one for child in children for one in _process_tree(int(child)))]

@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from ..._errors import ConfigError, Error, PeerLostError, above_progress_bars, inform, warn
+from ..._startup import sitecustomize as children
+from .. import _internals
 from .._intercept._patches import install
-from .._intercept._startup import sitecustomize as children
 from .._intercept._training import Training
 from .._job._channel import POLL_S
 from .._job._collectives import Collectives
@@ -74,8 +75,9 @@ def run_in_job(
         if os.getpid() != pid:  # a fork of the script is not a rank
             sys.exit()
 
-    avoid_libuv()
     try:
+        _internals.check("torch")
+        avoid_libuv()
         collectives = Collectives(network)
         ports = collectives.gather("the ports of the store", network.store_port)
         os.environ.update(network.environment(ports))
@@ -146,8 +148,13 @@ def _train(
     training = Training(collectives)
     training.checks.argument_differences = differences
     install(training)
-    with _refusing_nested_launchers(training):
-        script()
+    try:
+        with _refusing_nested_launchers(training):
+            script()
+    except torch.OutOfMemoryError as error:
+        if training.sharding_note:
+            error.args = (f"{error}\ntacit: {training.sharding_note}",)
+        raise
     training.finish()
 
 

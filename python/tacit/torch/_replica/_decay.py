@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_map
 
 from ..._errors import warn
 from . import _shards
-from ._deepspeed import ZeroOptimizer
+from ._deepspeed import ZeroOptimizer, stateful_optimizer
 from ._optimizers import empty_copy, isolated, unobserved
 from ._replica import Replica
 
@@ -175,7 +175,7 @@ def _measure(optimizer: Optimizer, group: _Group, like: torch.Tensor) -> _Law:
     if isinstance(optimizer, torch.optim.SparseAdam):  # it has no decay, and rejects the probe
         return _Law()
     if isinstance(optimizer, ZeroOptimizer):
-        optimizer = optimizer.wrapped
+        optimizer = stateful_optimizer(optimizer)
         like = optimizer.param_groups[0]["params"][0]
     with unobserved(_shards.local(like).device):
         return _Probe(optimizer, group, like).law()

@@ -1,75 +1,84 @@
 """Presents DeepSpeed's ZeRO optimizer as one of PyTorch."""
 
-from __future__ import annotations
-
+import contextlib
+import importlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 
 from ..._errors import ConfigError
+from .._device import _streams
 from ._flat import PIECE
+from ._masters import optimized_parameters
 
 
 class ZeroOptimizer(torch.optim.Optimizer):
-    """Runs the steps of a ZeRO-1 or ZeRO-2 optimizer.
-
-    The steps then have hooks, and continue from the model's parameters.
+    """Runs the steps of ZeRO stage 1 or 2, so that they continue from the model's parameters.
 
     DeepSpeed overwrites these in every step with its master weights, which are flattened and
     divided among the ranks.
+
+    Attributes:
+        zero: DeepSpeed's optimizer.
     """
 
     def __init__(self, zero: Any) -> None:
-        super().__init__([{"params": group} for group in zero.bit16_groups], {})
-        self._zero, self._step, self._state_dict = zero, zero.step, zero.state_dict
-        zero.step, zero.state_dict = self.step, self.state_dict
-        self._follow_optimizer()
-
-    @staticmethod
-    def of(optimizer: Any) -> ZeroOptimizer:
-        """Return the adapter of one of DeepSpeed's optimizers.
-
-        It outlasts the job, because the script then saves its model.
-        """
-        if type(optimizer).__name__ != "DeepSpeedZeroOptimizer":
+        if type(zero).__name__ != "DeepSpeedZeroOptimizer":
             raise ConfigError(
-                f"DeepSpeed's {type(optimizer).__name__} is not supported; use ZeRO stage 2, or "
-                "torch.distributed.fsdp.fully_shard to shard the parameters too"
+                f"DeepSpeed's {type(zero).__name__} is not supported. Set zero_optimization.stage "
+                "to 2, without zenflow"
             )
-        owner = getattr(optimizer.step, "__self__", None)
-        return owner if isinstance(owner, ZeroOptimizer) else ZeroOptimizer(optimizer)
-
-    @property
-    def wrapped(self) -> Any:
-        """The optimizer that DeepSpeed steps."""
-        return self._zero.optimizer
-
-    @property
-    def accumulation_steps(self) -> int:
-        """The micro-batches that the engine accumulates in each step."""
-        return int(self._zero.gradient_accumulation_steps)
+        super().__init__([{"params": group} for group in zero.bit16_groups], {})
+        self.zero = zero
+        self._step = zero.step
+        self.follow()
 
     def step(self, closure: Any = None) -> Any:
-        self._update_masters()
-        self._step(closure)
-        self._follow_optimizer()
+        self.update_masters()
+        self._step()
+        self.follow()
 
-    def state_dict(self) -> Any:
-        self._update_masters()
-        return self._state_dict()
-
-    def _follow_optimizer(self) -> None:
-        self.state = self._zero.optimizer.state
-        for own, group in zip(self.param_groups, self._zero.optimizer.param_groups):
+    def follow(self) -> None:
+        """Take over the state and the options, which a load or a scheduler may have replaced."""
+        self.state = self.zero.optimizer.state
+        for own, group in zip(self.param_groups, self.zero.optimizer.param_groups):
             own.update(group, params=own["params"])
 
+    @contextlib.contextmanager
+    def full_gradients(self) -> Iterator[None]:
+        """Gather the partitioned gradients into `.grad` for a block, and then store them back."""
+        tools: Any = importlib.import_module("deepspeed.utils")
+        parameters = optimized_parameters(self)
+        _streams.synchronize(parameters[0].device)  # an offload may be in progress
+        for parameter in parameters:
+            parameter.grad = None
+            parameter.grad = tools.safe_get_full_grad(parameter).to(parameter.dtype)
+        yield
+        for parameter in parameters:
+            gradient = parameter.grad
+            parameter.grad = None
+            if gradient is not None:
+                tools.safe_set_full_grad(parameter, gradient)
+        if self.zero.cpu_offload:
+            self._measure_offloaded_gradients()
+
+    def _measure_offloaded_gradients(self) -> None:
+        """Replace the norms that DeepSpeed has computed in the backward pass. It adds them up."""
+        zero = self.zero
+        for masters, group in zip(zero.single_partition_of_fp32_groups, zero.params_in_partition):
+            norm = masters.grad.norm()
+            zero.local_overflow |= not norm.isfinite()
+            for index, parameter in enumerate(group):
+                zero.norm_for_param_grads[zero.get_param_id(parameter)] = norm * (index == 0)
+
     @torch.no_grad()
-    def _update_masters(self) -> None:
+    def update_masters(self) -> None:
         """Copy the parameters, but keep the master weights' extra precision.
 
         Small updates accumulate in that precision.
         """
-        zero = self._zero
+        zero = self.zero
         for masters, partitions, group in zip(
             zero.single_partition_of_fp32_groups,
             zero.parallel_partitioned_bit16_groups,
@@ -87,3 +96,8 @@ class ZeroOptimizer(torch.optim.Optimizer):
                 )
                 # The remainder of a rejected update may be huge.
                 master.add_(remainder.clamp_(-limit, limit))
+
+
+def stateful_optimizer(optimizer: torch.optim.Optimizer) -> Any:
+    """Return the optimizer that computes another's updates, which is usually that one."""
+    return optimizer.zero.optimizer if isinstance(optimizer, ZeroOptimizer) else optimizer

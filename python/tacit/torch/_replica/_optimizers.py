@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_map
 
 from .._device import _streams
 from . import _shards
+from ._deepspeed import stateful_optimizer
 from ._replica import Replica
 
 _MAX_COPIED_SIZE = 4096
@@ -27,7 +28,7 @@ def find_weight_copy(replica: Replica) -> str | None:
     Rounds would not change it, so it would pull each site back to its own path. Master weights
     are synchronized, and copies that are only written, such as an average, do no harm.
     """
-    optimizer = replica.optimizer
+    optimizer = stateful_optimizer(replica.optimizer)
     copies = set(map(id, replica.masters.all_copies()))
     for group in optimizer.param_groups:
         stateful = (p for p in group["params"] if optimizer.state.get(p))

@@ -87,6 +87,11 @@ class Part:
         """Whether the sites take their own steps, and return to a shared model after each."""
         return self._exchange is not None
 
+    @property
+    def needs_gradients(self) -> bool:
+        """Whether the method may read or replace them before the optimizer's step."""
+        return self._driver.precedes_optimizer
+
     def before_forward(self, module: torch.nn.Module) -> None:
         """Any rank may call this alone, like the next three."""
         if self._exchange:

@@ -1,0 +1,153 @@
+"""Turns FSDP2's sharding and replication over all ranks into the same within each site."""
+
+import contextlib
+import functools
+import importlib
+import math
+import weakref
+from collections.abc import Iterator
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.tensor import DTensor, Replicate
+from torch.nn import Module, Parameter
+
+from ..._errors import ConfigError
+from .. import _internals
+from .._job._network import Network
+from .._replica import _shards
+from ._training import Training
+from ._wrapped import ShardedModel
+from ._wrapping import Function, wraps
+
+_ENTRY_POINTS = (
+    ("torch.distributed.fsdp", "fully_shard"),
+    ("torch.distributed._composable.fsdp", "fully_shard"),
+    ("torch.distributed._composable.replicate_with_fsdp", "replicate"),
+)
+_ONLY_DATA_PARALLELISM = (
+    "FSDP is supported only with a mesh of all ranks in order, whose dimensions are all for data "
+    "parallelism. Set the degrees of tensor, pipeline and expert parallelism to 1"
+)
+
+
+def confine(training: Training) -> None:
+    """Replace the mesh of each module that would span the sites."""
+    network = training.collectives.network
+    confined: weakref.WeakSet[Module] = weakref.WeakSet()
+    site_mesh = functools.cache(lambda mesh, world: _site_mesh(network, mesh))
+
+    @functools.cache
+    def default_mesh(name: str, world: object) -> DeviceMesh:
+        device = cast(Any, torch._C)._get_accelerator()
+        return init_device_mesh(device.type, (network.size,), mesh_dim_names=(name,))
+
+    def apply(original: Function, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
+        is_sharded = original.__name__ == "fully_shard"
+        if not dist.is_initialized():
+            dist.init_process_group()
+        world = dist.group.WORLD  # a mesh does not outlast it
+        mesh = mesh or default_mesh("shard" if is_sharded else "replicate", world)
+        if not network.spans_sites(mesh.mesh.flatten().tolist()):
+            return original(module, mesh=mesh, **kwargs)
+        modules = module if isinstance(module, list) else [module]
+        dimensions = kwargs.get("dp_mesh_dims")
+        own = site_mesh(mesh, world)
+        shards = _count_shards(mesh, dimensions) if is_sharded else 1
+        with contextlib.ExitStack() as stack:
+            if dimensions is not None:
+                _check_data_parallelism(mesh, dimensions)
+                stack.enter_context(_stored_on(own, modules, kwargs.get("ignored_params") or ()))
+            result = original(module, mesh=own, **kwargs)
+        if shards > own.size():
+            training.note_sharding("FSDP")
+        for one in modules:
+            training.add_sharded(one, ShardedModel(had_global_forward=shards > own.size()))
+            confined.add(one)
+        return result
+
+    def set_divide_factor(original: Function, module: Any, factor: float) -> None:
+        """Allow for the mean over the sites, which takes the place of their sum."""
+        original(module, factor)
+        if module in confined:
+            module.set_all_reduce_hook(lambda gradients: gradients.mul_(len(network.sites)))
+
+    with contextlib.suppress(AttributeError):  # earlier releases always average the replicas
+        wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
+
+    for path, name in _ENTRY_POINTS:
+        with contextlib.suppress(ImportError, AttributeError):  # they differ between releases
+            wraps(importlib.import_module(path), name)(apply)
+
+    @wraps(fsdp.FullyShardedDataParallel, "__init__")
+    def _(*args: Any, **kwargs: Any) -> None:
+        raise ConfigError(
+            "FullyShardedDataParallel (FSDP1) is not supported. Use fully_shard (FSDP2), which "
+            "Accelerate, the Trainer and axolotl select with `fsdp_version: 2`"
+        )
+
+
+def _site_mesh(network: Network, mesh: DeviceMesh) -> DeviceMesh:
+    """Return this site's part of a mesh, whose leading dimensions shrink. Collective."""
+    if mesh.mesh.flatten().tolist() != list(range(network.size)):
+        raise ConfigError(_ONLY_DATA_PARALLELISM)
+    sizes = sorted(set(map(len, network.sites)))
+    if len(sizes) > 1:
+        raise ConfigError(
+            f"FSDP needs sites of one size, but they have {' and '.join(map(str, sizes))} ranks. "
+            f"Pass --ranks-per-site {math.gcd(*sizes)}, or the same --nproc-per-node everywhere"
+        )
+    shape: list[int] = []
+    for size in reversed(mesh.shape):
+        shape.insert(0, math.gcd(size, sizes[0] // math.prod(shape)))
+    names = mesh.mesh_dim_names or tuple(f"dim{index}" for index in range(mesh.ndim))
+    ranks = mesh.mesh.view(len(network.sites), *shape)
+    return DeviceMesh(mesh.device_type, ranks, mesh_dim_names=("tacit_site", *names))[names]
+
+
+def _count_shards(mesh: DeviceMesh, dimensions: Any) -> int:
+    if dimensions is None:
+        return mesh.shape[-1]
+    sizes = dict(zip(mesh.mesh_dim_names or (), mesh.shape))
+    return math.prod(sizes.get(name, 1) for name in dimensions.shard_names)
+
+
+def _check_data_parallelism(mesh: DeviceMesh, dimensions: Any) -> None:
+    names = {*dimensions.shard_names, *dimensions.replicate_names}
+    sizes = zip(mesh.mesh_dim_names or (), mesh.shape)
+    if any(size > 1 and name not in names for name, size in sizes):
+        raise ConfigError(_ONLY_DATA_PARALLELISM)
+
+
+@contextlib.contextmanager
+def _stored_on(mesh: DeviceMesh, modules: list[Any], ignored: Any) -> Iterator[None]:
+    """Around a call with `dp_mesh_dims`, move the new parameters to the site's mesh.
+
+    Between its all-gather and its reduction, FSDP shows them as the script has created them, so
+    that they still match its activations.
+    """
+    _internals.check("dp_mesh_dims")
+    originals: dict[tuple[Module, str], Any] = {}
+    moved: dict[Parameter, Parameter] = {}
+    for layer in dict.fromkeys(layer for module in modules for layer in module.modules()):
+        for name, parameter in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
+            own_mesh = getattr(parameter, "device_mesh", None)
+            is_confined = own_mesh is not None and own_mesh.size() <= mesh.size()
+            if is_confined or parameter in ignored:
+                continue
+            if parameter not in moved:
+                values = _shards.local(parameter).detach()
+                replicated = DTensor.from_local(values, mesh, [Replicate()] * mesh.ndim)
+                moved[parameter] = Parameter(replicated, parameter.requires_grad)
+            originals[layer, name] = parameter
+            setattr(layer, name, moved[parameter])
+    yield
+    by_shard = {id(getattr(layer, name)): one for (layer, name), one in originals.items()}
+    for group in modules[0]._get_fsdp_state()._fsdp_param_groups:
+        for managed in group.fsdp_params:
+            original = by_shard[id(managed.sharded_param)]
+            managed.is_dtensor = isinstance(original, DTensor)
+            managed._unsharded_dtensor_spec = original._spec if managed.is_dtensor else None

@@ -1,1 +1,0 @@
-"""The directory that a rank puts on the PYTHONPATH of its child processes."""

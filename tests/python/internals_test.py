@@ -11,7 +11,17 @@ from tacit import ConfigError
 from tacit.torch import _internals
 
 # Documented, or without a bearing on training.
-PUBLIC = {"_replace", "_make", "_fields", "_exit", "_getframe", "_current_frames", "_C"}
+PUBLIC = {
+    "_Pointer",
+    "_hooks",
+    "_replace",
+    "_make",
+    "_fields",
+    "_exit",
+    "_getframe",
+    "_current_frames",
+    "_C",
+}
 
 
 def test_lists_every_private_name_that_the_package_does_not_define():

@@ -40,7 +40,9 @@ REQUIRED = {
         "threading": "_shutdown",
     },
     "dp_mesh_dims": {
-        "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state _fsdp_param_groups fsdp_params",
+        "torch.distributed.fsdp._fully_shard._fully_shard": (
+            "_get_fsdp_state _fsdp_param_groups fsdp_params"
+        ),
         "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam": (
             "_unsharded_dtensor_spec is_dtensor sharded_param"
         ),

@@ -71,6 +71,15 @@ TEST_F(Mirrors, KeepTwoCheckpointsAndDownloadOnlyWhatIsNew) {
   EXPECT_EQ(try_read_file(root_ / ".tacit-old1/model"), "3");
 }
 
+TEST_F(Mirrors, AreLockedWhileInUse) {
+  const std::filesystem::path other = base_ / "other";
+  {
+    const Mirror mirror(other, {root_});
+    EXPECT_TRUE(Mirror::is_locked(other));
+  }
+  EXPECT_FALSE(Mirror::is_locked(other));
+}
+
 TEST_F(Mirrors, ResumeAnInterruptedDownload) {
   update({offer("model", "old")});
   const Entry file = offer("model", "abcdef");

@@ -20,6 +20,8 @@ void restore(const RestoreFlags& flags) {
     fail("restore: {} has no mirror of {}; run this in the job's directory, with all paths of its --share",
          directory.parent_path().string(), names);
   }
+  if (tcp::Mirror::is_locked(directory))
+    fmt::print(stderr, "tacit: waiting for a job that is using the mirror; stop its launcher\n");
   using Version = tcp::Mirror::Version;
   tcp::Mirror mirror(directory, tcp::make_roots(flags.paths));
   const auto files = mirror.manifest(flags.is_previous ? Version::previous : Version::latest);

@@ -97,6 +97,11 @@ Mirror::~Mirror() {
   flock(lock_.descriptor(), LOCK_UN);
 }
 
+bool Mirror::is_locked(const fs::path& directory) {
+  const File lock(directory / "lock", O_RDWR | O_CREAT);
+  return flock(lock.descriptor(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK;
+}
+
 std::optional<Manifest> Mirror::manifest(Version version) const {
   const std::optional<std::string> text = try_read_file(path_of(version));
   if (!text) return std::nullopt;

@@ -30,6 +30,8 @@ class Mirror {
                                                     const Entry& file) {
     return directory / file.digest;
   }
+  // Returns whether the constructor would have to wait.
+  [[nodiscard]] static bool is_locked(const std::filesystem::path& directory);
   [[nodiscard]] std::optional<Manifest> manifest(Version version) const;
 
   // Deletes the objects that belong neither to a checkpoint nor to `kept`.

@@ -16,7 +16,7 @@ import launch
 from launch import sparse
 from tacit.torch._intercept._training import Training
 from training import batch, loss_of, make_model, make_optimizer, rank, values_of
-from training_test import PARALLEL, adam, check_one_model, summary, wide_model
+from training_test import PARALLEL, adam, check_one_model, parts, summary, wide_model
 
 full = pytest.mark.full
 needs_mesh_dims = pytest.mark.skipif(
@@ -54,10 +54,12 @@ def shard(model, form):
             for name, parameter in list(layer.named_parameters()):
                 whole = DTensor.from_local(parameter.data, mesh, 3 * [Replicate()])
                 setattr(layer, name, torch.nn.Parameter(whole))
+        options["shard_placement_fn"] = {model[2].weight: Shard(1)}.get
     apply(model[0], **options)
     apply(model, **options)
     if form != "dp_mesh_dims":
         return model
+    assert model[2].weight.placements[1] == Shard(1)
     rows = Shard(0), Shard(0), Replicate()
     return lambda inputs: model(DTensor.from_local(inputs, mesh, rows)).to_local()
 
@@ -97,6 +99,41 @@ def test_auto_has_equal_weights_between_steps(device, form):
     first, *others = launch.run(train_sharded, (2, 2), launch.sparse(), **options)
     assert others == 3 * [first]
     assert first[0] != first[-1]
+
+
+class WithoutHead(torch.nn.Sequential):
+    def forward(self, inputs):
+        self.hidden = self[0](inputs)
+        return self[1](self.hidden)
+
+
+def train_in_parts(case):
+    """Run the head's backward pass first, as for a chunked loss, or do not use the outputs."""
+    model = WithoutHead(*make_model())
+    for module in (model[0], model[2], model):
+        fsdp.fully_shard(module)
+    optimizer = make_optimizer(model)
+    for step in range(4):
+        optimizer.zero_grad()
+        inputs, labels = batch(step)
+        outputs = model(inputs)
+        features = outputs.detach().requires_grad_() if case == "chunked" else model.hidden
+        torch.nn.functional.cross_entropy(model[2](features), labels).backward()
+        if case == "chunked":
+            outputs.backward(features.grad)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        optimizer.step()
+    assert not Training.current or parts()[0].progress()["averages"] <= 4
+    return values_of(model)
+
+
+@full
+@pytest.mark.fsdp
+@pytest.mark.parametrize("case", ["chunked", "hidden"])
+def test_a_step_has_one_round_however_its_backward_pass_is_divided(case):
+    expected, _ = launch.run_with_gloo(train_in_parts, 2, case=case)
+    for values in launch.run(train_in_parts, flags=PARALLEL, case=case):
+        assert values == pytest.approx(expected, abs=1e-6)
 
 
 def load_on_rank_0():

@@ -6,7 +6,7 @@ import importlib
 import math
 import weakref
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import Any, TypeAlias, cast
 
 import torch
 import torch.distributed as dist
@@ -23,6 +23,7 @@ from ._training import Training
 from ._wrapped import ShardedModel
 from ._wrapping import Function, wraps
 
+_Options: TypeAlias = dict[str, Any]
 _ENTRY_POINTS = (
     ("torch.distributed.fsdp", "fully_shard"),
     ("torch.distributed._composable.fsdp", "fully_shard"),
@@ -60,7 +61,7 @@ def confine(training: Training) -> None:
         with contextlib.ExitStack() as stack:
             if dimensions is not None:
                 _check_data_parallelism(mesh, dimensions)
-                stack.enter_context(_stored_on(own, modules, kwargs.get("ignored_params") or ()))
+                kwargs = stack.enter_context(_stored_on(own, modules, kwargs))
             result = original(module, mesh=own, **kwargs)
         if shards > own.size():
             training.note_sharding("FSDP")
@@ -123,13 +124,14 @@ def _check_data_parallelism(mesh: DeviceMesh, dimensions: Any) -> None:
 
 
 @contextlib.contextmanager
-def _stored_on(mesh: DeviceMesh, modules: list[Any], ignored: Any) -> Iterator[None]:
-    """Around a call with `dp_mesh_dims`, move the new parameters to the site's mesh.
+def _stored_on(mesh: DeviceMesh, modules: list[Any], options: _Options) -> Iterator[_Options]:
+    """Around a call with `dp_mesh_dims`, move its parameters to the site's mesh. Yield its options.
 
     Between its all-gather and its reduction, FSDP shows them as the script has created them, so
     that they still match its activations.
     """
     _internals.check("dp_mesh_dims")
+    ignored = options.get("ignored_params") or ()
     originals: dict[tuple[Module, str], Any] = {}
     moved: dict[Parameter, Parameter] = {}
     for layer in dict.fromkeys(layer for module in modules for layer in module.modules()):
@@ -144,7 +146,10 @@ def _stored_on(mesh: DeviceMesh, modules: list[Any], ignored: Any) -> Iterator[N
                 moved[parameter] = Parameter(replicated, parameter.requires_grad)
             originals[layer, name] = parameter
             setattr(layer, name, moved[parameter])
-    yield
+    if place := options.get("shard_placement_fn"):
+        unmoved = {new: old for old, new in moved.items()}
+        options = options | {"shard_placement_fn": lambda parameter: place(unmoved[parameter])}
+    yield options
     by_shard = {id(getattr(layer, name)): one for (layer, name), one in originals.items()}
     for group in modules[0]._get_fsdp_state()._fsdp_param_groups:
         for managed in group.fsdp_params:

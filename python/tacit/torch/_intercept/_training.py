@@ -115,6 +115,7 @@ class Training:
             self._models.pop(child, None)
         self._add_model(module, model)
         self._observe_forward(module)
+        _shards.uncopied(module.register_forward_hook(uncompiled(self._after_sharded_forward)))
 
     def add_engine(self, module: Module, model: WrappedModel | None) -> None:
         """Complete the initial broadcast of DeepSpeed, and add the model if it is trained."""
@@ -211,7 +212,9 @@ class Training:
         return False
 
     def before_step(self, optimizer: Optimizer) -> None:
-        for model in self._models.values():
+        for module, model in list(self._models.items()):
+            if _completes_pass(module, model, optimizer):
+                self.after_reduction(model)
             if model.features:
                 self._require_all_ranks(f"the loss over gathered features ({model.features})")
         self._weights = self.usage.weights
@@ -387,6 +390,10 @@ class Training:
         if not self._parts_of(parameters) and copy_weights(self.collectives, parameters):
             self.checks.warn_of_loads()
         self._step_begin_s = time.monotonic()
+
+    def _after_sharded_forward(self, module: Module, _: object, outputs: object) -> None:
+        if isinstance(model := self._models.get(module), ShardedModel):
+            model.after_forward(outputs)
 
     def _observe_forward(self, module: Module) -> None:
         hook = uncompiled(lambda called, _: self.before_forward(called))
@@ -575,6 +582,15 @@ class Training:
             used = self._wrapped_parts()
             votes = self.collectives.gather("a new model", [one in used for one in self._parts])
             self._close([part for part, *uses in zip(self._parts, *votes) if not any(uses)])
+
+
+def _completes_pass(module: Module, model: WrappedModel, optimizer: Optimizer) -> bool:
+    """Return whether a step uses the gradients of a loss that does not depend on the outputs."""
+    if not (isinstance(model, ShardedModel) and model.is_incomplete):
+        return False
+    _shards.reshard(module)
+    is_stepped = set(map(id, module.parameters())) & set(map(id, optimized_parameters(optimizer)))
+    return bool(is_stepped) and model.complete(module)
 
 
 def _syncs_buffers(wrapper: Any) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError
 from .._job._collectives import Transfer, Usage
@@ -173,18 +174,43 @@ class ShardedModel(WrappedModel):
     Attributes:
         had_global_forward: Whether all ranks would have taken part in any forward pass.
         is_checked: Whether the sites have compared their weights since the last load.
+        is_incomplete: Whether the latest backward pass has covered only the model's last layers,
+            as for a loss that is computed in chunks. The next one usually continues from there.
     """
 
     def __init__(self, had_global_forward: bool) -> None:
         super().__init__()
         self.had_global_forward = had_global_forward
         self.is_checked = False
+        self.is_incomplete = False
+        self._awaits_backward = False  # through the outputs of the latest forward pass
+
+    def after_forward(self, outputs: object) -> None:
+        tensors = [one for one in tree_leaves(outputs) if getattr(one, "requires_grad", False)]
+        if tensors:
+            self._awaits_backward = True
+            torch.autograd.graph.register_multi_grad_hook(tensors, self._on_gradient, mode="any")
 
     def after_backward(self, module: Module, loss: torch.Tensor | None) -> bool:
+        self.is_incomplete = self._awaits_backward
+        if self.is_incomplete:
+            return False
+        self._find_parameters(module)
+        return super().after_backward(module, loss)
+
+    def complete(self, module: Module) -> bool:
+        """Before a step, accept an incomplete pass. Return whether it has left gradients."""
+        self._awaits_backward = False
+        self._versions = []
+        return self.after_backward(module, None)
+
+    def _find_parameters(self, module: Module) -> None:
         if not self.parameters:  # FSDP replaces them until its first pass
             _shards.reshard(module)
             self.parameters = {id(p): p for p in module.parameters()}
-        return super().after_backward(module, loss)
+
+    def _on_gradient(self, _: object) -> None:
+        self._awaits_backward = False
 
 
 class EngineModel(WrappedModel):

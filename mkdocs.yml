@@ -45,6 +45,7 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Running a DDP script: guides/ddp.md
+      - Trainers and sharding: guides/trainers.md
       - Runs that last for days: guides/long-runs.md
       - Checking your GPUs: guides/gpus.md
       - Choosing a method: guides/choosing-a-method.md

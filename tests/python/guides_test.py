@@ -41,7 +41,9 @@ def read_blocks(*names):
     return blocks
 
 
-UNTESTED = read_blocks("ddp.md", "long-runs.md", "gpus.md", "experiments.md", "extensions.md")
+UNTESTED = read_blocks(
+    "ddp.md", "trainers.md", "long-runs.md", "gpus.md", "experiments.md", "extensions.md"
+)
 # tests/hosts/docs_test.py and scripts/check-install cover the other blocks of these two.
 BLOCKS = UNTESTED | read_blocks("multi-node.md", "c-api.md")
 
@@ -142,6 +144,20 @@ def test_a_second_machine_joins_with_the_invitation(first, other, tmp_path):
     with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
         assert "tensor(1.5000)" in shell(other.replace("SECRET@HOST:PORT", machine.invitation()))
         assert "epoch 2" in machine.finish()
+
+
+@runs(first="--config_file accelerate.yaml")
+def test_the_printed_command_joins_with_accelerate(first, tmp_path):
+    settings = "distributed_type: MULTI_GPU\nnum_processes: 2\nmain_process_port: {}\n"
+    write_script("print(f'{dist.get_world_size()} ranks')\n")
+    os.mkdir("other")
+    shutil.copy("train.py", "other")
+    for directory in (".", "other"):
+        pathlib.Path(directory, "accelerate.yaml").write_text(settings.format(free_port()))
+    first = first.replace("--nproc-per-node 1", "--nproc-per-node 2")  # Accelerate's minimum
+    with Machine(tmp_path, "bash", "-c", f"exec {first}") as machine:
+        assert "4 ranks" in shell("cd other\n" + machine.wait_for(r"TACIT_INVITATION=.*\n")[0])
+        machine.finish()
 
 
 @runs(first="--share checkpoints", other="tacit launch train.py")

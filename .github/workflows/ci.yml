@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        image: ["debian:12", "debian:13"]
+        image: ["python:3.15", "debian:12", "debian:13"]
     container:
       image: ${{ matrix.image }}
       options: --init --shm-size 2g
@@ -27,6 +27,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/quickstart
+      - run: rm -r build/quickstart # the runner's disk is too small for two copies of PyTorch
       - run: scripts/test
 
   build:

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: debian:12
+      image: python:3.15
       options: --init --shm-size 2g
     env:
       TORCH: torch

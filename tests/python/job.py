@@ -144,6 +144,7 @@ def serve(listener):
     import torch
 
     torch.set_num_threads(1)
+    torch.multiprocessing.set_start_method("fork")  # a fork server's children would outlive a rank
     torch.optim.SGD([torch.zeros(1)], lr=0.1)  # the first optimizer triggers more imports
     for module in (
         "tacit.torch._launch._rank",

@@ -358,3 +358,21 @@ def test_garbage_only_closes_a_channel(header_size, payload_size, data):
             wait_for_bytes([channel])
             if channel.has_message:
                 assert isinstance(channel.take()[0], list)
+
+
+def send_many_in_two_groups():
+    groups = [dist.new_group([0, 1]) for _ in range(2)]
+    if dist.get_rank() == 0:
+        messages = [torch.full((4096,), float(index)) for index in range(3000)]
+        works = [dist.isend(one, 1, groups[index % 2]) for index, one in enumerate(messages)]
+        for work in works:
+            work.wait()
+    dist.barrier()
+    message = torch.zeros(4096)
+    for index in (*range(1, 3000, 2), *range(0, 3000, 2)) if dist.get_rank() == 1 else ():
+        dist.recv(message, 0, groups[index % 2])
+        assert message[0] == index
+
+
+def test_each_group_has_its_own_messages_however_many_are_queued():
+    launch.run(send_many_in_two_groups)

@@ -33,6 +33,11 @@ def reduce_flat(parameters):
         parameter.grad.copy_(total.view_as(parameter))
 
 
+def reduce_weighted(parameters):
+    for parameter in parameters:
+        dist.all_reduce(parameter.grad.mul_(0.25 + 0.5 * rank()))
+
+
 def train(reduce, passes, is_wide=False):
     """`passes` says whether they use DDP's reduction, its `no_sync`, or not even its forward."""
     module = wide_model() if is_wide else make_model()
@@ -74,3 +79,23 @@ def test_parallel_matches_ddp_although_they_stay_within_the_site(reduce, passes)
 def test_auto_trains_one_model(passes):
     options = {"reduce": "reduce_copies", "passes": passes, "is_wide": True}
     check_one_model(launch.run(train, (2, 1), launch.sparse(), **options))
+
+
+@pytest.mark.parametrize("passes", ["no_sync", "ddp"])
+def test_gradients_with_a_weight_for_each_rank_are_refused(passes):
+    ranks = launch.attempt(train, flags=PARALLEL, reduce="reduce_weighted", passes=passes)
+    assert all("Scale each rank's loss instead" in outcome["error"] for outcome in ranks)
+
+
+def sum_metric_beside_zero_gradients():
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+    (0 * loss_of(model, 0)).backward()
+    counts = torch.full((3,), float(rank()))
+    dist.all_reduce(counts)
+    optimizer.step()
+    return counts.tolist()
+
+
+def test_a_metric_of_zeros_is_not_taken_for_a_gradient():
+    assert launch.run(sum_metric_beside_zero_gradients, flags=PARALLEL) == 2 * [3 * [1]]

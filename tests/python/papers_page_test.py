@@ -4,9 +4,9 @@ the experiment files.
 
 import pathlib
 import sys
+import tomllib
 
 import pytest
-import tomllib
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "bench/papers"))
 import experiments

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
 import devices
 import launch
@@ -101,6 +101,37 @@ def test_auto_has_equal_weights_between_steps(device, form):
     assert first[0] != first[-1]
 
 
+class WithMethod(torch.nn.Sequential):
+    def predict(self, inputs):
+        return self.forward(inputs)
+
+
+def train_with_options():
+    """Train through another method than `forward`, with a divisor and a hook of the script's."""
+    model = WithMethod(*make_model())
+    fsdp.fully_shard(model, reshard_after_forward=dist.get_world_size())
+    fsdp.register_fsdp_forward_method(model, "predict")
+    model.set_force_sum_reduction_for_comms(True)  # for Gloo
+    model.set_all_reduce_hook(lambda gradients: gradients.mul_(1.5))
+    model.set_gradient_divide_factor(5.0)
+    optimizer = make_optimizer(model)
+    for step in range(4):
+        optimizer.zero_grad()
+        loss_of(model.predict, step).backward()
+        optimizer.step()
+    assert not Training.current or Training.current._models[model].is_checked
+    return values_of(model)
+
+
+@full
+@pytest.mark.fsdp
+@pytest.mark.parametrize("machines", [(1, 1), (2, 2)], ids=str)
+def test_parallel_matches_fsdp_with_its_options(machines):
+    expected, *_ = launch.run_with_gloo(train_with_options, sum(machines))
+    for values in launch.run(train_with_options, machines, PARALLEL):
+        assert values == pytest.approx(expected, abs=1e-5)
+
+
 class WithoutHead(torch.nn.Sequential):
     def forward(self, inputs):
         self.hidden = self[0](inputs)
@@ -142,9 +173,7 @@ def load_on_rank_0():
     model[0].requires_grad_(False)
     shard(model, "no mesh")
     state = {
-        name: dist.tensor.distribute_tensor(
-            value, model.get_parameter(name).device_mesh, [Shard(0)]
-        )
+        name: distribute_tensor(value, model.get_parameter(name).device_mesh, [Shard(0)])
         for name, value in make_model(seed=rank() + 7).state_dict().items()
     }
     model.load_state_dict(state)
@@ -164,7 +193,20 @@ def fail_after_sharding(case):
     if case == "fsdp1":
         fsdp.FullyShardedDataParallel(make_model())
     mesh = mesh_of(data=2, tensor=2)["data"] if case == "tensor" else None
-    fsdp.fully_shard(make_model(), mesh=mesh)
+    model = make_model()
+    fsdp.fully_shard(
+        model, mesh=mesh, ignored_params={model[2].bias} if case == "ignored" else None
+    )
+    if case == "load":
+        mesh = mesh_of(shard=2)
+        state = make_model().state_dict().items()
+        model.load_state_dict({key: distribute_tensor(one, mesh, [Shard(0)]) for key, one in state})
+    optimizer = make_optimizer(model)
+    for step in range(3 if case in ("ignored", "norm") else 0):
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        dist.all_reduce(sum(p.grad.to_local().square().sum() for p in model.parameters()))
+        optimizer.step()
     raise torch.OutOfMemoryError("CUDA out of memory.")
 
 
@@ -174,6 +216,9 @@ def fail_after_sharding(case):
     [
         ("fsdp1", (1, 1), "fsdp_version: 2"),
         ("memory", (1, 1), "so the 1 of this site hold the whole model"),
+        pytest.param("ignored", (1, 1), "Remove it from ignored_params", marks=full),
+        pytest.param("load", (1, 1), "each parameter's own device_mesh", marks=full),
+        pytest.param("norm", (1, 1), "Use torch.nn.utils.clip_grad_norm_", marks=full),
         pytest.param("tensor", (2, 2), "Set the degrees of tensor", marks=full),
         pytest.param("unequal", (2, 1), "--ranks-per-site 1", marks=full),
     ],
@@ -183,16 +228,18 @@ def test_an_error_names_its_remedy(case, machines, message):
         assert message in outcome["error"]
 
 
-def create_engine(model, stage, offloads=False, has_bf16=False, **options):
+def create_engine(model, stage, offloads=False, has_bf16=False, has_fp16=False, **options):
     os.environ.update(DS_ACCELERATOR="cpu")
     import deepspeed
 
     sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # optional, and slow to compile
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True
     config = {
         "train_batch_size": 8 * 2 * dist.get_world_size(),
         "train_micro_batch_size_per_gpu": 8,
         "gradient_clipping": 0.3,
         "bf16": {"enabled": has_bf16},
+        "fp16": {"enabled": has_fp16, "initial_scale_power": 4},
         "zero_optimization": {"stage": stage, "reduce_bucket_size": 10**5},
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
@@ -281,13 +328,37 @@ def test_auto_trains_saves_and_resumes_with_zero(stage, has_bf16):
     assert len(set(paths)) == len(paths) == 3
 
 
+def overflow_and_edit():
+    """Let the second site overflow once, beside a reference model, and set a master weight."""
+    model = make_model()
+    optimizer = adam(model.parameters())
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    engine, *_ = create_engine(model, 2, has_fp16=True, optimizer=optimizer, lr_scheduler=scheduler)
+    reference = make_model()
+    create_engine(reference, 0, optimizer=adam(reference.parameters()))
+    run_engine(engine, range(3))
+    with model[0].register_forward_hook(lambda *call: call[2] * (1e9 if rank() else 1)):
+        run_engine(engine, range(3, 4))
+    bias = model[2].bias
+    sys.modules["deepspeed.utils"].safe_set_full_fp32_param(bias, torch.full(bias.shape, 5.0))
+    run_engine(engine, range(4, 6))
+    return scheduler.last_epoch, bias.mean().item()
+
+
+@full
+def test_zero_keeps_the_schedules_equal_after_an_overflow_and_keeps_an_edit():
+    first, second = launch.results_of(launch.attempt(overflow_and_edit, flags=sparse()))
+    assert first == second
+    assert list(first) == [6, pytest.approx(5, abs=0.2)]
+
+
 def use_zero_stage(stage):
     model = make_model()
-    create_engine(model, stage, optimizer=adam(model.parameters()))
+    run_engine(create_engine(model, stage, optimizer=adam(model.parameters()))[0], range(1))
 
 
 @full
 @pytest.mark.parametrize("stage", [0, 3])
 def test_other_stages_of_zero_are_refused(stage):
     errors = [outcome["error"] for outcome in launch.attempt(use_zero_stage, stage=stage)]
-    assert any("Set zero_optimization.stage to 2" in error for error in errors)
+    assert any("Set zero_optimization.stage to 2" in error for error in errors), errors

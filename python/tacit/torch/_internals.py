@@ -55,7 +55,7 @@ REQUIRED = {
         ),
         "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer": (
             "bit16_groups cpu_offload get_param_id local_overflow loss_scale norm_for_param_grads "
-            "parallel_partitioned_bit16_groups params_in_partition real_dp_process_group "
+            "overflow parallel_partitioned_bit16_groups params_in_partition real_dp_process_group "
             "single_partition_of_fp32_groups"
         ),
         "deepspeed.utils.groups": "get_sequence_data_parallel_world_size",

@@ -1,6 +1,7 @@
 """Turns FSDP2's sharding and replication over all ranks into the same within each site."""
 
 import contextlib
+import dataclasses
 import functools
 import importlib
 import math
@@ -35,10 +36,23 @@ _ONLY_DATA_PARALLELISM = (
 )
 
 
+@dataclasses.dataclass
+class _ReductionHook:
+    """Scales a module's reduced gradients, and passes them to the script's own hook."""
+
+    scale: float = 1
+    of_script: Function | None = None
+
+    def __call__(self, gradients: torch.Tensor) -> None:
+        gradients.mul_(self.scale)
+        if self.of_script:
+            self.of_script(gradients)
+
+
 def confine(training: Training) -> None:
     """Replace the mesh of each module that would span the sites."""
     network = training.collectives.network
-    confined: weakref.WeakSet[Module] = weakref.WeakSet()
+    hooks: weakref.WeakKeyDictionary[Module, _ReductionHook] = weakref.WeakKeyDictionary()
     site_mesh = functools.cache(lambda mesh, world: _site_mesh(network, mesh))
 
     @functools.cache
@@ -58,6 +72,8 @@ def confine(training: Training) -> None:
         dimensions = kwargs.get("dp_mesh_dims")
         own = site_mesh(mesh, world)
         shards = _count_shards(mesh, dimensions) if is_sharded else 1
+        if type(size := kwargs.get("reshard_after_forward")) is int:
+            kwargs["reshard_after_forward"] = math.gcd(size, _count_shards(own, dimensions))
         with contextlib.ExitStack() as stack:
             if dimensions is not None:
                 _check_data_parallelism(mesh, dimensions)
@@ -67,17 +83,39 @@ def confine(training: Training) -> None:
             training.note_sharding("FSDP")
         for one in modules:
             training.add_sharded(one, ShardedModel(had_global_forward=shards > own.size()))
-            confined.add(one)
+            _shards.uncopied(one.register_load_state_dict_pre_hook(check_loaded))
+            hooks[one] = _ReductionHook()
         return result
+
+    def check_loaded(module: Module, state: dict[str, Any], *_: object) -> None:
+        meshes = {one.device_mesh for one in state.values() if isinstance(one, DTensor)}
+        if any(network.spans_sites(mesh.mesh.flatten().tolist()) for mesh in meshes):
+            raise ConfigError(
+                "the script loads tensors that are sharded across the sites, but the model is "
+                "sharded within each. Distribute them over each parameter's own device_mesh"
+            )
 
     def set_divide_factor(original: Function, module: Any, factor: float) -> None:
         """Allow for the mean over the sites, which takes the place of their sum."""
-        original(module, factor)
-        if module in confined:
-            module.set_all_reduce_hook(lambda gradients: gradients.mul_(len(network.sites)))
+        if hook := hooks.get(module):
+            hook.scale = len(network.sites) / factor
+            module.set_all_reduce_hook(hook.of_script)
+        original(module, 1.0 if hook else factor)
+
+    def set_hook(original: Function, module: Any, hook: Function | None, **kwargs: Any) -> None:
+        if module in hooks:
+            hooks[module].of_script = hook
+        original(module, hooks.get(module, hook), **kwargs)
+
+    def register_forward_method(original: Function, module: Module, method_name: str) -> None:
+        original(module, method_name)
+        if module in hooks:
+            training.observe_method(module, method_name)
 
     with contextlib.suppress(AttributeError):  # earlier releases always average the replicas
         wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
+        wraps(cast(Any, fsdp).FSDPModule, "set_all_reduce_hook")(set_hook)
+    wraps(fsdp, "register_fsdp_forward_method")(register_forward_method)
 
     for path, name in _ENTRY_POINTS:
         with contextlib.suppress(ImportError, AttributeError):  # they differ between releases

@@ -5,7 +5,6 @@ import datetime
 import functools
 import threading
 import types
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
@@ -40,8 +39,6 @@ class _Hook(threading.local):
 
 
 _hook = _Hook()
-# By the `Work` of each receive that is pending or has failed, the function that waits for it.
-_receives: dict[object, Callable[[float], None]] = {}
 
 
 def _allows_python_backends() -> bool:
@@ -66,15 +63,15 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
     supports_splitting = False
     supports_coalescing = False
 
-    def __init__(
-        self, training: Training, ranks: Sequence[int], timeout: datetime.timedelta
-    ) -> None:
+    def __init__(self, training: Training, options: Any) -> None:
+        ranks = options.global_ranks_in_group or list(range(options.group_size))
         super().__init__(ranks.index(training.collectives.network.rank), len(ranks))
         self._training = training
         self._collectives = training.collectives
         self._usage = training.usage
-        self._ranks = ranks
-        self.timeout_s = timeout.total_seconds()
+        self._ranks: list[int] = ranks
+        self._id = options.group_id
+        self.timeout_s: float = options.timeout.total_seconds()
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
         if (site := _hook.site) is not None:
@@ -189,7 +186,6 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         address = self._address(source, tag)
         subject = f"recv at {script_location()}"
         future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
-        work = _c10d._create_work_from_future(future)
         _streams.synchronize(tensors[0].device)  # the mailbox's thread has another stream
         receipt = mailbox.receive(address)
 
@@ -202,11 +198,9 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
             if len(receipt.result()) == size_of(tensors):
                 unpack(receipt.result(), tensors)
                 future.set_result(_Outputs(tensors))
-                del _receives[work]
 
-        _receives[work] = wait
         receipt.add_done_callback(finish)
-        return work
+        return _Receive(future, wait)
 
     def recv_anysource(self, *_: object) -> NoReturn:
         raise ConfigError("recv needs a source in a process group that spans sites, as with NCCL")
@@ -236,7 +230,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         return parts
 
     def _address(self, peer: int, tag: object) -> Address:
-        return Address(self._ranks[peer], f"{zlib.crc32(repr(self._ranks).encode())} {tag}")
+        return Address(self._ranks[peer], f"{self._id} {tag}")
 
     def _note_message(self, operation: str, tensors: list[Tensor]) -> None:
         if _hook.site is not None:
@@ -357,6 +351,23 @@ class _CrossSiteGroup(CrossSiteBackend):
     group_name = property(getGroupName)
 
 
+class _Receive(_c10d.Work):  # type: ignore[misc]
+    """Its future completes only if the message arrives, so a function waits and raises errors."""
+
+    def __init__(self, future: Any, wait: Callable[[float], None]) -> None:
+        super().__init__()
+        self._future = future
+        self._wait = wait
+
+    def wait(self, timeout: datetime.timedelta | None = None) -> bool:
+        self._wait(timeout.total_seconds() if timeout else 0)
+        self._future.wait()
+        return True
+
+    def get_future(self) -> Any:
+        return self._future
+
+
 class _Outputs(list[Tensor]):
     """The result of a collective between sites."""
 
@@ -380,20 +391,11 @@ def has_created(work: Any) -> bool:
         return False
 
 
-def await_receipt(work: object, timeout: datetime.timedelta | None = None) -> bool:
-    """Return whether a `Work` was a pending receive. Wait for its message, or raise an error."""
-    wait = _receives.get(work)
-    if wait:
-        wait(timeout.total_seconds() if timeout else 0)
-    return wait is not None
-
-
 def create_backend(training: Training, options: Any, _: object) -> CrossSiteBackend:
     """Implement the extended API of `Backend.register_backend`."""
-    ranks = options.global_ranks_in_group or list(range(options.group_size))
     if _IS_BACKEND:
-        return CrossSiteBackend(training, ranks, options.timeout)
-    group = _CrossSiteGroup(training, ranks, options.timeout)
+        return CrossSiteBackend(training, options)
+    group = _CrossSiteGroup(training, options)
     group._store = options.store
     return group
 

@@ -156,9 +156,8 @@ def _route_process_groups(training: Training) -> None:
 
     @wraps(cast(Any, dist).Work, "wait")
     def _(original: Function, work: Any, *args: Any, **kwargs: Any) -> Any:
-        """Wait in Python, and drop the timeout, which the `Work` of tacit's backend rejects."""
-        is_receive = _group.await_receipt(work, *args, **kwargs)
-        if is_receive or ((args or kwargs) and _group.has_created(work)):
+        """Drop the timeout, which the `Work` of tacit's backend rejects."""
+        if (args or kwargs) and _group.has_created(work):
             return original(work)
         return original(work, *args, **kwargs)
 

@@ -70,7 +70,7 @@ def describe_waits(own: Pace, others: Mapping[str, Pace]) -> str:
         slowest, lag_s = own, 0
     link = (own.waited_s - lag_s) / own.time_s
     rounds = link * slowest.rounds_s / slowest.waited_s if slowest.waited_s else link
-    text = f"{rounds:.0%} for rounds, {link - rounds:.0%} for the script's collectives"
+    text = f"{rounds:.0%} for rounds, {link - rounds:z.0%} for the script's collectives"
     if not lag_s:
         return text
     ratio = slowest.busy_step_s / own.busy_step_s

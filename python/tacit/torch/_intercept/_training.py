@@ -1,7 +1,9 @@
 """Follows a script's models and optimizers, and gives each optimizer's parameters a `Part`."""
 
 import contextlib
+import functools
 import gc
+import math
 import time
 import weakref
 from collections.abc import Iterable, Iterator
@@ -32,6 +34,7 @@ from ._wrapped import ReplicatedModel, ShardedModel, WrappedModel
 from ._wrapping import uncompiled
 
 _MAX_PARTS = 16
+_CHECKED_STEPS = 4
 _NOT_ATTACHED = (
     "no optimizer gets gradients through DistributedDataParallel, FSDP2 or DeepSpeed across all "
     "ranks, so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, "
@@ -117,6 +120,21 @@ class Training:
         self._observe_forward(module)
         _shards.uncopied(module.register_forward_hook(uncompiled(self._after_sharded_forward)))
 
+    def observe_method(self, module: Module, name: str) -> None:
+        """Treat the calls of a sharded module's method as forward passes."""
+        method = getattr(module, name)
+        before_forward = uncompiled(self.before_forward)
+        after_forward = uncompiled(self._after_sharded_forward)
+
+        @functools.wraps(method)
+        def observed(*args: Any, **kwargs: Any) -> Any:
+            before_forward(module)
+            outputs = method(*args, **kwargs)
+            after_forward(module, args, outputs)
+            return outputs
+
+        setattr(module, name, observed)
+
     def add_engine(self, module: Module, model: WrappedModel | None) -> None:
         """Complete the initial broadcast of DeepSpeed, and add the model if it is trained."""
         self._replace_model(list(module.parameters()), [])
@@ -182,12 +200,15 @@ class Training:
         models = [one for module, one in self._models.items() if one.after_backward(module, loss)]
         self._update_parts(models)
         self._report_gradients(models, loss)
+        if self.usage.step.bit_count() == 1:  # 1, 2, 4, ...
+            for model in self._replicated_models().values():
+                model.measure_gradients()
 
     def after_reduction(self, model: WrappedModel, loss: torch.Tensor | None = None) -> None:
         """Follow a reduction of gradients that is not a part of the backward pass."""
         model.is_reduced = True
         self._update_parts([model])
-        is_needed = any(part.needs_gradients for part in self._parts_of(model.parameters.values()))
+        is_needed = self._averages_gradients(model)
         with model.reduced_gradients(self.ranks) if is_needed else contextlib.nullcontext():
             self._report_gradients([model], loss)
 
@@ -196,9 +217,15 @@ class Training:
 
         If DDP has not averaged them, the first such call stands for that.
         """
+        if self.usage.step < _CHECKED_STEPS and tensor.numel() == 1:
+            for one in self._models.values():
+                if isinstance(one, ShardedModel):
+                    one.check_summand(tensor)
         for module, model in self._replicated_models().items():
             if not (gradients := model.find_gradients(tensor)):
                 continue
+            if (scale := model.take_scale(gradients[0])) is not None:
+                self._compare_scales(model, scale)
             if model.is_bypassed:
                 self._observe_layers(module, model)
             if not model.is_reduced:
@@ -372,6 +399,23 @@ class Training:
             if model.passes.bit_count() == 1:  # 1, 2, 4, ...
                 model.check_unattached(self._parts)
         self._weights = self.usage.weights  # the pass may be the closure of a step
+
+    def _averages_gradients(self, model: WrappedModel) -> bool:
+        return any(part.needs_gradients for part in self._parts_of(model.parameters.values()))
+
+    def _compare_scales(self, model: WrappedModel, scale: float) -> None:
+        """Raise ConfigError unless ranks that average their gradients have scaled them alike."""
+        if self._averages_gradients(model):
+            scales = self.collectives.gather("an all-reduce of gradients", scale)
+        else:
+            scales = self.ranks.gather(scale)
+        known = [one for one in scales if math.isfinite(one)]
+        if known and max(known) > 1.02 * min(known):  # bfloat16 rounds by less
+            raise ConfigError(
+                "the ranks scale their gradients differently before they all-reduce them, but "
+                "tacit averages them with equal weights. Scale each rank's loss instead, and clip "
+                "after the all-reduce"
+            )
 
     def _replace_model(self, parameters: list[torch.Tensor], buffers: list[torch.Tensor]) -> None:
         """End the parts that a new wrapper makes obsolete, and copy rank 0's tensors."""

@@ -1,6 +1,7 @@
 """Follows the passes of a module that the script has passed to DDP, FSDP or DeepSpeed."""
 
 import contextlib
+import math
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -121,6 +122,8 @@ class ReplicatedModel(WrappedModel):
         self._wrapper = weakref.ref(wrapper)
         self._is_armed = False  # DDP will average the next gradients
         self._next_gradient = 0  # which the script most likely all-reduces next
+        self._is_reduced_by_hand = False
+        self._norms: dict[int, torch.Tensor] | None = None  # of the gradients, by parameter
 
     @property
     def wrapper(self) -> Any:
@@ -145,6 +148,7 @@ class ReplicatedModel(WrappedModel):
         self.has_gradients = True
         self._is_armed = False
         self._next_gradient = 0
+        self._norms = None
         return True
 
     @contextlib.contextmanager
@@ -158,10 +162,30 @@ class ReplicatedModel(WrappedModel):
         gradients = self._gradients() if self.has_gradients and tensor.numel() > 1 else []
         for offset in range(len(gradients)):
             first = (self._next_gradient + offset) % len(gradients)
-            if found := _held_prefix(tensor, gradients[first:]):
+            found = _held_prefix(tensor, gradients[first:])
+            # A metric may consist of zeros too.
+            if found and (not offset or tensor.data_ptr() == found[0].data_ptr() or tensor.any()):
                 self._next_gradient = first + len(found)
+                self._is_reduced_by_hand = True
                 return found
         return []
+
+    def measure_gradients(self) -> None:
+        """Prepare `take_scale`, if the script has all-reduced gradients before."""
+        if self._is_reduced_by_hand and self.has_gradients:
+            self._norms = {
+                key: p.grad.float().norm()
+                for key, p in self.parameters.items()
+                if p.grad is not None
+            }
+
+    def take_scale(self, gradient: torch.Tensor) -> float | None:
+        """Return once by how much the script has scaled a measured gradient. It may be NaN."""
+        norms, self._norms = self._norms, None
+        if norms is None:
+            return None
+        key = next(key for key, p in self.parameters.items() if p.grad is gradient)
+        return float(gradient.float().norm() / norms.get(key, math.nan))
 
     def _gradients(self) -> list[torch.Tensor]:
         gradients = (p.grad for p in self.parameters.values())
@@ -184,6 +208,7 @@ class ShardedModel(WrappedModel):
         self.is_checked = False
         self.is_incomplete = False
         self._awaits_backward = False  # through the outputs of the latest forward pass
+        self._summed_norms = 0
 
     def after_forward(self, outputs: object) -> None:
         tensors = [one for one in tree_leaves(outputs) if getattr(one, "requires_grad", False)]
@@ -204,10 +229,32 @@ class ShardedModel(WrappedModel):
         self._versions = []
         return self.after_backward(module, None)
 
+    def check_summand(self, value: torch.Tensor) -> None:
+        """Raise ConfigError if all ranks keep adding up the squared norms of their shards."""
+        gradients = [_shards.local(p.grad) for p in self.parameters.values() if p.grad is not None]
+        if not (gradients and self.had_global_forward):
+            return
+        square = float(sum(one.float().square().sum() for one in gradients))
+        tolerance = max(1e-3, 2 * torch.finfo(gradients[0].dtype).eps)
+        self._summed_norms += abs(value.item() - square) < tolerance * square
+        if self._summed_norms == 2:  # once may be a coincidence
+            raise ConfigError(
+                "the script adds up the norms of its gradients' shards over all ranks, which "
+                "would count each site's copy. Use torch.nn.utils.clip_grad_norm_, or pass "
+                "all_reduce the group of a parameter's device_mesh"
+            )
+
     def _find_parameters(self, module: Module) -> None:
-        if not self.parameters:  # FSDP replaces them until its first pass
-            _shards.reshard(module)
-            self.parameters = {id(p): p for p in module.parameters()}
+        if self.parameters:  # FSDP replaces them only until its first pass
+            return
+        _shards.reshard(module)
+        self.parameters = {id(p): p for p in module.parameters()}
+        for name, parameter in module.named_parameters():
+            if parameter.requires_grad and not hasattr(parameter, "device_mesh"):
+                raise ConfigError(
+                    f"FSDP does not average the gradients of {name}, so tacit cannot synchronize "
+                    "it. Remove it from ignored_params, or freeze it"
+                )
 
     def _on_gradient(self, _: object) -> None:
         self._awaits_backward = False

@@ -59,6 +59,14 @@ def confine(training: Training) -> None:
             _refuse_stage(3)
         original(*args, **kwargs)
 
+    def set_master_weights(original: Function, param: Any, value: Any) -> None:
+        """Make it an edit of the parameter, from which each step continues."""
+        original(param, value)
+        param.detach().copy_(value.detach().view_as(param))
+
+    for module in (deepspeed.utils, importlib.import_module("deepspeed.utils.tensor_fragment")):
+        wraps(module, "safe_set_full_fp32_param")(set_master_weights)
+
     @wraps(deepspeed, "initialize")
     def _(original: Function, *args: Any, **kwargs: Any) -> Any:
         _internals.check("deepspeed")
@@ -78,11 +86,12 @@ def confine(training: Training) -> None:
 
 def _follow_engine(training: Training, engine: Any) -> None:
     stage = int(engine.zero_optimization_stage())
-    is_trained = getattr(engine, "basic_optimizer", None) is not None  # unlike a reference model
-    if stage == 3 or (is_trained and stage == 0):
+    if stage == 3:
         _refuse_stage(stage)
-    if not is_trained:
+    if stage == 0 or getattr(engine, "basic_optimizer", None) is None:
+        # It may be a reference model, which is never trained.
         training.add_engine(engine.module, None)
+        wraps(engine, "step")(lambda *args, **kwargs: _refuse_stage(0))
         return
     zero = engine.optimizer
     optimizer = ZeroOptimizer(zero)
@@ -98,7 +107,10 @@ def _follow_engine(training: Training, engine: Any) -> None:
     def _(original: Function, closure: Any = None) -> None:
         optimizer.follow()
         training.after_reduction(model, model.take_loss())
+        has_own_gradients = training.has_own_gradients(optimizer)
         optimizer.step()
+        if has_own_gradients:
+            zero.overflow = False  # the scheduler must count this step, as on the other sites
 
     @wraps(zero, "state_dict")
     def _(original: Function) -> Any:

@@ -1,6 +1,7 @@
 """Messages over a stream socket. See docs/reference/wire-format.md."""
 
 import collections
+import itertools
 import json
 import select
 import socket
@@ -13,6 +14,7 @@ POLL_S = 0.1
 _SIZES = struct.Struct("<IQ")
 _MAX_HEADER_BYTES = 1 << 24
 _READ_BYTES = 1 << 20
+_WRITE_BUFFERS = 1024  # IOV_MAX
 
 
 class Channel:
@@ -78,7 +80,8 @@ class Channel:
 
     def _write(self) -> None:
         while self._unsent:
-            sent = self.socket.sendmsg(self._unsent, [], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            buffers = itertools.islice(self._unsent, _WRITE_BUFFERS)
+            sent = self.socket.sendmsg(buffers, [], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
             self.transferred += sent
             while self._unsent and sent >= len(self._unsent[0]):
                 sent -= len(self._unsent.popleft())

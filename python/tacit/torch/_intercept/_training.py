@@ -478,7 +478,7 @@ class Training:
             if self._parts:
                 parameters = (p for part in self._parts for p in part.replica.parameters.values())
                 self._traffic = Traffic(
-                    self.communication()["comm/bytes"],
+                    max(self._traffic.bytes, self.communication()["comm/bytes"]),
                     sum(p.numel() * p.element_size() for p in parameters),
                     ", and ".join(dict.fromkeys(part.describe_plan() for part in self._parts)),
                 )

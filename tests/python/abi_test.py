@@ -4,6 +4,7 @@ import os
 import pathlib
 import re
 import subprocess
+import sys
 
 import pytest
 
@@ -89,3 +90,11 @@ def test_callbacks_match(name, mirror):
         for field, kind in mirror._fields_
         if hasattr(kind, "_argtypes_")
     ]
+
+
+def test_the_interpreter_keeps_its_own_openssl():
+    def version_after(statement):
+        code = f"{statement}; import ssl; print(ssl.OPENSSL_VERSION)"
+        return subprocess.check_output([sys.executable, "-c", code])
+
+    assert version_after("import tacit._ffi._native") == version_after("pass")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import enum
+import importlib
 import os
 import pathlib
 
@@ -115,6 +117,9 @@ def _load() -> ctypes.CDLL:
             f"{_PACKAGE} contains no libtacit_c.so; install the package with pip, or set "
             "TACIT_LIBRARY to the path of the library, such as build/release/src/libtacit_c.so"
         )
+    # The interpreter may bring a newer OpenSSL, as conda's does, and a process loads only one.
+    with contextlib.suppress(ImportError):
+        importlib.import_module("ssl")
     library = ctypes.CDLL(path)
     if library.tacit_abi() != ABI:
         raise Error(

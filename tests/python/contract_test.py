@@ -787,3 +787,31 @@ def unfreeze_gradually():
 def test_an_optimizer_may_grow_by_any_number_of_layers():
     first, second = launch.run(unfreeze_gradually, flags=sparse())
     assert first == second and first[1] == 1
+
+
+def freeze(alternates):
+    """Return the first layer's weights from step 10 on, and the steps of the last part."""
+    module = make_model()
+    model = DistributedDataParallel(module, find_unused_parameters=True)
+    optimizer = torch.optim.Adam(module.parameters(), 0.01)
+    history = []
+    for step in range(30):
+        if step >= 10:
+            module[0].requires_grad_(alternates and step % 2 == 1)
+            history.append(values_of(module[0]))
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        optimizer.step()
+    return history, parts()[0].steps
+
+
+def test_a_frozen_layer_gets_no_late_updates():
+    first, second = launch.run(freeze, flags=sparse(), alternates=False)
+    assert first == second
+    assert first[0] == 20 * first[0][:1]
+
+
+def test_a_layer_that_is_frozen_again_and_again_does_not_restart_the_rounds_each_time():
+    first, second = launch.run(freeze, flags=sparse(), alternates=True)
+    assert first == second
+    assert first[1] == 19

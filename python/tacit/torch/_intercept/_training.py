@@ -72,6 +72,7 @@ class Training:
         )
         self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # their parameters
         self._parts: list[Part] = []
+        self._once_frozen: set[int] = set()  # parameters, while they were in a part
         self._stepped: weakref.WeakSet[Part] = weakref.WeakSet()  # in `usage.step`
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
@@ -383,12 +384,27 @@ class Training:
                 part
                 for part in self._parts
                 if part.ids & reduced
-                and (part.was_replaced() or (part.ids & equal and not part.has_equal_weights))
+                and (
+                    part.was_replaced()
+                    or (part.ids & equal and not part.has_equal_weights)
+                    or self._drops_frozen(part)
+                )
             ]
         )
         for reference in reversed(self._optimizers):  # the newest one is most likely in use
             if (optimizer := reference()) is not None:
                 self._attach(optimizer, reduced)
+
+    def _drops_frozen(self, part: Part) -> bool:
+        """Return whether to replace a part, whose late updates would change newly frozen tensors.
+
+        A tensor counts only once, because a script may freeze and unfreeze it in every step.
+        """
+        frozen = {id(p) for p in part.replica.parameters.values() if not p.requires_grad}
+        if not part.has_shared_model or frozen == part.ids or frozen <= self._once_frozen:
+            return False
+        self._once_frozen |= frozen
+        return True
 
     def _report_gradients(self, models: list[WrappedModel], loss: torch.Tensor | None) -> None:
         for part in self._parts:

@@ -98,8 +98,10 @@ def _follow_engine(training: Training, engine: Any) -> None:
     model = EngineModel(optimizer, engine.module.parameters())
     training.add_engine(engine.module, model)
     training.note_sharding("ZeRO")
-    if training.collectives.network.site > 0 and not engine.use_node_local_storage():
-        # All sites would write the same files.
+    network = training.collectives.network
+    disks = network.machines if engine.use_node_local_storage() else [[0]]
+    if not any(ranks[0] in network.sites[network.site] for ranks in disks):
+        # An earlier site writes the same files.
         engine.save_zero_checkpoint = False
         engine.save_non_zero_checkpoint = False
 

@@ -215,7 +215,7 @@ def fail_after_sharding(case):
     ("case", "machines", "message"),
     [
         ("fsdp1", (1, 1), "fsdp_version: 2"),
-        ("memory", (1, 1), "so the 1 of this site hold the whole model"),
+        ("memory", (1, 1), "which has 1, must hold the whole model"),
         pytest.param("ignored", (1, 1), "Remove it from ignored_params", marks=full),
         pytest.param("load", (1, 1), "each parameter's own device_mesh", marks=full),
         pytest.param("norm", (1, 1), "Use torch.nn.utils.clip_grad_norm_", marks=full),

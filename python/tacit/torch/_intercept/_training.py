@@ -148,9 +148,9 @@ class Training:
         network = self.collectives.network
         is_first = not self.sharding_note
         self.sharding_note = (
-            f"{name} shards within each site instead of across all {network.size} ranks, so the "
-            f"{len(network.sites[network.site])} of this site hold the whole model and its "
-            "optimizer's state"
+            f"{name} shards within each site instead of across all {network.size} ranks, so this "
+            f"site, which has {len(network.sites[network.site])}, must hold the whole model and "
+            "its optimizer's state"
         )
         if is_first and network.is_first_of_site:
             inform(self.sharding_note)

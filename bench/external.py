@@ -1,4 +1,4 @@
-"""Prints the saved results of open_clip's training script, which is not part of this repository."""
+"""Prints the saved results of other projects' scripts, which are not in this repository."""
 
 import argparse
 import json
@@ -9,6 +9,7 @@ from harness import ROOT, print_table
 RESULTS = ROOT / "bench/results/ddp-scripts.jsonl"
 WIDTHS = (8, 64)  # of the text tower
 SEEDS = (0, 1, 2)
+TRAINERS = ("Trainer, FSDP2", "Trainer, ZeRO 2", "LLaMA-Factory", "lerobot")
 
 
 def latest(**fields):
@@ -30,10 +31,32 @@ def rows_of(width):
     yield [f"Width {width}, median", "", "", "", f"{statistics.median(gaps):.0%}", ""]
 
 
-def main():
-    argparse.ArgumentParser("scripts/bench external", description=__doc__).parse_args()
+def print_contrastive():
     header = ["Text tower", "DDP", "Half the steps", "Four sites", "Gap closed", "Commit"]
     print_table(header, [row for width in WIDTHS for row in rows_of(width)])
+
+
+def row_of(trainer):
+    kinds = "without tacit", "without tacit, half the steps", "two sites", "two sites, resumed"
+    runs = [latest(script=trainer, run=kind) for kind in kinds]
+    full, half, sites, resumed = runs
+    gap = (half["loss"] - sites["loss"]) / (half["loss"] - full["loss"])
+    sent = f"{sites['sent_bytes'] / 1e6:.1f}, {resumed['sent_bytes'] / 1e6:.1f}"
+    return [trainer, *(f"{run['loss']:.3f}" for run in runs), f"{gap:.0%}", sent, sites["revision"]]
+
+
+def print_trainers():
+    losses = ["Without tacit", "Half the steps", "Two sites", "Resumed"]
+    print_table(
+        ["Trainer", *losses, "Gap closed", "MB sent", "Commit"], list(map(row_of, TRAINERS))
+    )
+
+
+def main():
+    tables = {"contrastive": print_contrastive, "trainers": print_trainers}
+    parser = argparse.ArgumentParser("scripts/bench external", description=__doc__)
+    parser.add_argument("table", choices=tables)
+    tables[parser.parse_args().table]()
 
 
 main()

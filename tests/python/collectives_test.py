@@ -136,7 +136,7 @@ def pass_features_around():
 def test_features_in_messages_get_equal_weights_and_a_report_of_their_cost():
     ranks = launch.attempt(pass_features_around, flags=launch.sparse())
     assert launch.results_of(ranks) == [True, True]
-    assert "0.00819 MB per step between the sites, such as send of" in ranks[0]["warnings"][0]
+    assert "8,192 bytes per step between the sites, such as send of" in ranks[0]["warnings"][0]
 
 
 def unusual_collectives():

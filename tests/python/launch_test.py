@@ -70,8 +70,9 @@ def test_a_job_restarts_from_the_checkpoint_of_its_first_machine(tmp_path):
                 assert secret not in pathlib.Path(f"/proc/{pid}/cmdline").read_text()
             os.kill(second.ranks()[0], signal.SIGKILL)
             hold.unlink()
-            assert "copying saved.pt" in second.finish()
+            second.finish()
         output = first.finish()
+    assert (tmp_path / "b/saved.pt").exists()  # from the first machine, or from the mirror
     assert re.search("rank 1 .*(has died|was killed by signal 9)", output)
     assert "copying the weights" not in output
     assert re.findall(r"epoch (\d):", output) == list("0123")

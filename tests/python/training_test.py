@@ -570,7 +570,7 @@ def questionable(case):
     ("case", "message"),
     [
         ("many", "makes 6 collective calls"),
-        ("large", "with 0.04 MB per step"),
+        ("large", "with 40,000 bytes per step"),
         ("far", "far from the mean"),
         ("load", "not one that resumes"),
     ],

@@ -159,8 +159,9 @@ def _check_worker(expected: int) -> None:
         _stop("the script starts its own workers, as Lightning does. Leave out --command")
     if int(workers) != expected:
         _stop(
-            f"the command has started {workers} workers on this machine, but the job expects "
-            f"{expected}. Pass `tacit launch` --nproc-per-node {workers}"
+            f"the command's number of workers is {workers}, but the job expects {expected} on this "
+            f"machine. Configure the command for {expected}, or pass `tacit launch` "
+            f"--nproc-per-node {workers}"
         )
     if find_spec("tacit") is None:
         _stop(f"the command's workers use {sys.executable}, so install tacit in that environment")
@@ -168,6 +169,8 @@ def _check_worker(expected: int) -> None:
 
 def _stop(message: str) -> NoReturn:
     """Python would ignore an exception, or treat it as a broken installation."""
+    with open(os.path.join(json.loads(os.environ[COMMAND])["directory"], "error"), "w") as file:
+        file.write(message)  # for `_command`, which prints it after the launcher's tracebacks
     print(f"tacit: {message}", file=sys.stderr, flush=True)
     os._exit(1)
 

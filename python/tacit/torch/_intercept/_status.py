@@ -101,6 +101,7 @@ class Status:
         }
         self._origin = Pace()
         self._resumed_steps = 0
+        self._has_sent_checkpoint = False
         self._pace = Pace()  # after the latest step
         self._samples: tuple[_Sample, _Sample] | None = None  # the first and the latest
         self._is_closed = threading.Event()
@@ -143,6 +144,7 @@ class Status:
         min_save_bytes = self._samples[1].traffic.gradient_bytes // 4  # float32 as 8 bits
         status = network.job.status(self._summarize(), min_save_bytes)
         network.reserved_link = _MIRROR_SHARE if status.is_sending else 0
+        self._has_sent_checkpoint |= status.is_sending
         if status.must_restart:
             reason = "the job restarts from its new checkpoint, to replace the lost machines"
             network.job.abort(reason)  # the script may catch the error
@@ -214,6 +216,8 @@ class Status:
         ddp = 2 * (peers - 1) / peers * end.traffic.gradient_bytes * pace.steps
         sender = "This machine" if len(network.machines) > 1 else "This site"
         share = f", {100 * sent / ddp:.3g}% of DDP's traffic" if ddp else ""
+        if share and self._has_sent_checkpoint:
+            share += ", including any checkpoints"
         checkpoint = end.machine.checkpoint
         mirror = f". The mirror has the checkpoint of {checkpoint}" if checkpoint else ""
         return (

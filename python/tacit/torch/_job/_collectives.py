@@ -372,7 +372,7 @@ class Usage:
         if is_costly and location not in self._reported:
             self._reported.add(location)
             warn(
-                f"{location} makes {calls:.3g} collective calls with {size / 1e6:.3g} MB per step "
+                f"{location} makes {calls:.3g} collective calls with {size:,.0f} bytes per step "
                 f"between the sites, such as {operation}. If training does not depend on them, "
                 "make them less often, or pass them a process group within the machine, as from "
                 "torch.distributed.new_subgroups()"
@@ -390,7 +390,7 @@ def script_location(innermost: types.FrameType | None = None) -> str:
             location = f"{os.path.basename(path)}:{line}"
             if "-packages" not in path and not path.startswith(os.path.dirname(os.__file__)):
                 return location
-            fallback = fallback or location
+            fallback = fallback or f"{path.rpartition('-packages/')[2]}:{line}"
     return fallback
 
 

@@ -70,8 +70,8 @@ def _run(command: list[str], directory: pathlib.Path) -> int | str:
                 )
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_POLL_S)
-    if (error := directory / "error").exists():
-        return f"tacit: {error.read_text()}"
+    if (report := directory / "error").exists():
+        return f"tacit: {report.read_text()}"
     if marker.exists() or not (process.returncode or _has_workers(directory)):
         return f"tacit: {children.NO_WORKERS}"
     return process.returncode if process.returncode >= 0 else 128 - process.returncode

@@ -99,7 +99,8 @@ def confine(training: Training) -> None:
         """Allow for the mean over the sites, which takes the place of their sum."""
         if hook := hooks.get(module):
             hook.scale = len(network.sites) / factor
-            module.set_all_reduce_hook(hook.of_script)
+            if hook.of_script is None:  # otherwise it is installed, with the script's stream
+                module.set_all_reduce_hook(None)
         original(module, 1.0 if hook else factor)
 
     def set_hook(original: Function, module: Any, hook: Function | None, **kwargs: Any) -> None:

@@ -437,6 +437,7 @@ class Training:
         """End the parts that a new wrapper makes obsolete, and copy rank 0's tensors."""
         self._close(self._parts_of(parameters))
         self._close_abandoned()
+        self._once_frozen -= set(map(id, parameters))  # a new tensor may have a freed one's id
         if copy_weights(self.collectives, parameters + buffers) and not self._parts:
             self.checks.warn_of_loads()
 
@@ -493,6 +494,7 @@ class Training:
         with contextlib.suppress(Error):
             if self._parts:
                 parameters = (p for part in self._parts for p in part.replica.parameters.values())
+                # A session that has failed reports the counters of its last log record.
                 self._traffic = Traffic(
                     max(self._traffic.bytes, self.communication()["comm/bytes"]),
                     sum(p.numel() * p.element_size() for p in parameters),

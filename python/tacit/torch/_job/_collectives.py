@@ -387,9 +387,8 @@ def script_location(innermost: types.FrameType | None = None) -> str:
         if frame.f_globals.get("__name__") == "runpy":
             break
         if not path.startswith(_OWN_CODE) and frame.f_globals.get("__package__") != "tacit":
-            location = f"{os.path.basename(path)}:{line}"
             if "-packages" not in path and not path.startswith(os.path.dirname(os.__file__)):
-                return location
+                return f"{os.path.basename(path)}:{line}"
             fallback = fallback or f"{path.rpartition('-packages/')[2]}:{line}"
     return fallback
 

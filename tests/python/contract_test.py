@@ -789,29 +789,31 @@ def test_an_optimizer_may_grow_by_any_number_of_layers():
     assert first == second and first[1] == 1
 
 
-def freeze(alternates):
-    """Return the first layer's weights from step 10 on, and the steps of the last part."""
+def freeze(frozen):
+    """Return the first layer's weights since its last step of training, and the part's age."""
     module = make_model()
     model = DistributedDataParallel(module, find_unused_parameters=True)
     optimizer = torch.optim.Adam(module.parameters(), 0.01)
     history = []
-    for step in range(30):
-        if step >= 10:
-            module[0].requires_grad_(alternates and step % 2 == 1)
-            history.append(values_of(module[0]))
+    for step, is_frozen in enumerate(frozen):
+        module[0].requires_grad_(not is_frozen)
         optimizer.zero_grad()
         loss_of(model, step).backward()
         optimizer.step()
+        history = [*(history if is_frozen else []), values_of(module[0])]
     return history, parts()[0].steps
 
 
-def test_a_frozen_layer_gets_no_late_updates():
-    first, second = launch.run(freeze, flags=sparse(), alternates=False)
+@pytest.mark.parametrize("before", [10 * [0], 10 * [0] + 5 * [1] + 40 * [0]], ids=["once", "again"])
+def test_a_frozen_layer_gets_no_late_updates(before):
+    first, second = launch.run(freeze, flags=sparse(), frozen=before + 20 * [1])
     assert first == second
-    assert first[0] == 20 * first[0][:1]
+    assert first[0] == 21 * first[0][:1]
 
 
-def test_a_layer_that_is_frozen_again_and_again_does_not_restart_the_rounds_each_time():
-    first, second = launch.run(freeze, flags=sparse(), alternates=True)
+@pytest.mark.parametrize("cycle", [[1, 0], 40 * [1] + 5 * [0]], ids=["often", "for long"])
+def test_a_layer_that_is_frozen_again_and_again_does_not_restart_the_rounds_each_time(cycle):
+    later = (45 * cycle)[:90]
+    first, second = launch.run(freeze, flags=sparse(), frozen=10 * [0] + later)
     assert first == second
-    assert first[1] == 19
+    assert first[1] == len(later) - later.index(0)

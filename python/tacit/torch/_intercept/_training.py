@@ -35,6 +35,7 @@ from ._wrapping import uncompiled
 
 _MAX_PARTS = 16
 _CHECKED_STEPS = 4
+_PHASE_STEPS = 32  # layers that are frozen more often alternate, instead of changing phase
 _NOT_ATTACHED = (
     "no optimizer gets gradients through DistributedDataParallel, FSDP2 or DeepSpeed across all "
     "ranks, so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, "
@@ -72,7 +73,7 @@ class Training:
         )
         self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # their parameters
         self._parts: list[Part] = []
-        self._once_frozen: set[int] = set()  # parameters, while they were in a part
+        self._frozen_steps: dict[int, int] = {}  # each parameter's last, after it has had a part
         self._stepped: weakref.WeakSet[Part] = weakref.WeakSet()  # in `usage.step`
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update
@@ -398,13 +399,16 @@ class Training:
     def _drops_frozen(self, part: Part) -> bool:
         """Return whether to replace a part, whose late updates would change newly frozen tensors.
 
-        A tensor counts only once, because a script may freeze and unfreeze it in every step.
+        That loses the unsent updates of all tensors, so a tensor that the script freezes and
+        unfreezes in quick succession counts only the first time.
         """
         frozen = {id(p) for p in part.replica.parameters.values() if not p.requires_grad}
-        if not part.has_shared_model or frozen == part.ids or frozen <= self._once_frozen:
+        if not part.has_shared_model or frozen == part.ids:
             return False
-        self._once_frozen |= frozen
-        return True
+        step = self.usage.step
+        is_new = any(step - self._frozen_steps.get(key, -math.inf) > _PHASE_STEPS for key in frozen)
+        self._frozen_steps |= dict.fromkeys(frozen, step)
+        return is_new
 
     def _report_gradients(self, models: list[WrappedModel], loss: torch.Tensor | None) -> None:
         for part in self._parts:
@@ -437,7 +441,8 @@ class Training:
         """End the parts that a new wrapper makes obsolete, and copy rank 0's tensors."""
         self._close(self._parts_of(parameters))
         self._close_abandoned()
-        self._once_frozen -= set(map(id, parameters))  # a new tensor may have a freed one's id
+        for key in map(id, parameters):  # a new tensor may have a freed one's id
+            self._frozen_steps.pop(key, None)
         if copy_weights(self.collectives, parameters + buffers) and not self._parts:
             self.checks.warn_of_loads()
 
@@ -535,6 +540,7 @@ class Training:
         ids = trained.difference(*(part.ids for part in self._parts))
         if not ids & reduced:
             return
+        self._frozen_steps |= dict.fromkeys(ids & self._frozen_steps.keys(), self.usage.step)
         is_full = len(self._parts) == _MAX_PARTS
         earlier = [
             part

@@ -138,6 +138,14 @@ def test_a_trial_repeats_only_the_runs_whose_inputs_have_changed(trial, tmp_path
     assert len(trial(*methods, "train.py", "--lr=1")) == 4
 
 
+def test_a_trial_may_skip_its_baselines(trial, capsys):
+    assert trial("--no-baselines", "train.py") == ["auto"]
+    assert "DDP" not in capsys.readouterr().out
+    with pytest.raises(SystemExit, match="adpsgd needs --steps"):
+        trial("--no-baselines", "--method=adpsgd", "train.py")
+    assert trial("train.py") == [2, 1]
+
+
 @pytest.mark.parametrize("edited", ["r.toml", "rule.py", "helper.py", "my config.yaml"])
 def test_a_trial_follows_indirect_inputs(edited, trial):
     pathlib.Path("r.toml").write_text('schedule = "rule.py"')

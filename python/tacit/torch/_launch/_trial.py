@@ -50,9 +50,16 @@ class _Trial:
         self._flags = {one: method_flags(one, arguments.steps_per_epoch) for one in self._methods}
         if len({self._directory(one, 0) for one in self._methods}) < len(self._methods):
             raise ConfigError("two of the methods differ only in spaces or punctuation")
+        needs_steps = [one for one in self._methods if MethodFlag.RUN_LENGTH in self._flags[one]]
+        if needs_steps and arguments.no_baselines and not arguments.steps:
+            raise ConfigError(f"with --no-baselines, {needs_steps[0]} needs --steps")
 
     def run(self, seed: int) -> None:
         """Begin with a method if possible, since tacit may refuse the script."""
+        if self._arguments.no_baselines:
+            for method in self._methods:
+                self._run(method, seed)
+            return
         first = self._methods[0]
         if self._arguments.steps or MethodFlag.RUN_LENGTH not in self._flags[first]:
             self._run(first, seed)
@@ -251,6 +258,7 @@ def _parse_arguments() -> argparse.Namespace:
         default="trial",
         help="for runs and the report (default: trial)",
     )
+    add("--no-baselines", action="store_true", help="skip the runs with DDP and as one machine")
     add("--force", action="store_true", help="repeat the runs that --output already has")
     Script.add_arguments(parser)
     return parser.parse_args()

@@ -71,6 +71,25 @@ TEST_F(Mirrors, KeepTwoCheckpointsAndDownloadOnlyWhatIsNew) {
   EXPECT_EQ(try_read_file(root_ / ".tacit-old1/model"), "3");
 }
 
+TEST_F(Mirrors, DeleteOnlyTheirOwnCopiesOfOlderCheckpoints) {
+  const auto saved = [this](const std::string& name, std::int64_t time_ns) {
+    Entry file = offer(name, name);
+    file.modified_ns = time_ns;
+    return file;
+  };
+  install({saved("1/model", 1), saved("2/model", 2), saved("edited", 1), saved("moved/model", 1)});
+  std::ofstream(root_ / "2/own") << "own";
+  std::ofstream(root_ / "edited") << "EDITED";
+  rename(root_ / "moved", base_ / "archive");
+  create_directory_symlink(base_ / "archive", root_ / "moved");
+  install({saved("0/model", 0)});
+  EXPECT_TRUE(exists(root_ / "1/model")) << "the first machine has nothing newer";
+  install({saved("3/model", 3)});
+  for (const char* name : {"0", "1", "2/model"}) EXPECT_FALSE(exists(root_ / name)) << name;
+  for (const char* name : {"2/own", "3/model", "edited", "moved/model"})
+    EXPECT_TRUE(exists(root_ / name)) << name;
+}
+
 TEST_F(Mirrors, AreLockedWhileInUse) {
   const std::filesystem::path other = base_ / "other";
   {

@@ -9,6 +9,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import threading
 import time
 
@@ -203,7 +204,63 @@ def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tm
             (first.directory / "stop").touch()
             for one in (first, second, new):
                 assert re.findall(r"resumed from (\d)", one.finish()) == ["2"]
-    assert "to replace the lost machines" in second.output
+    for one in first, second:
+        assert "to replace the lost machines" in one.output
+        assert not re.search("failed:|exited with|is lost, start|has stopped", one.output)
+
+
+def resume_from_the_newest():
+    """Like the Hugging Face Trainer, save to a new directory each time."""
+    saves = sorted(pathlib.Path().glob("out/save-*"))
+    if saves:
+        assert version_in(saves[-1]), "cannot load the checkpoint"
+        print(f"loaded {saves[-1].name}", flush=True)
+    for _ in steps():
+        if not saves and rank() == 0:
+            saves = [pathlib.Path("out/save-1")]
+            saves[0].mkdir()
+            with contextlib.chdir(saves[0]):
+                save(1, 100_000)
+        if os.path.exists("crash"):
+            os.remove("crash")
+            os._exit(1)
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_a_restart_drops_the_last_save_only_if_the_script_cannot_use_it(tmp_path, is_complete):
+    flags = ["--share=out", "--max-restarts=2"]
+    with machines(tmp_path, "ab", flags, resume_from_the_newest) as (first, second):
+        job.wait_until(lambda: list(second.directory.glob(".tacit-mirror/*/latest")))
+        later = {f"save-2/out/{part}": f"2 {part} x" + is_complete * " end" for part in PARTS}
+        create(first.directory / "out", later)
+        (first.directory / "crash").touch()
+        expected = f"save-{1 + is_complete}"
+        for one in first, second:
+            one.wait_for(f"loaded {expected}")
+        (first.directory / "stop").touch()
+        for one in first, second:
+            assert re.findall(r"loaded (\S+)", one.finish()) == [expected]
+            place = one.directory / ("out" if is_complete else "out/.tacit-old1")
+            assert later.items() <= files_in(place).items()
+
+
+@pytest.mark.full
+def test_under_torchrun_a_machine_says_how_to_use_its_mirror(tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *launch.local_job()]
+    script = tmp_path / "train.py"
+    script.write_text(
+        f"import sys; sys.path.append({os.path.dirname(__file__)!r})\n"
+        "import launch; launch.call_in_group('share_test.save_on_request', {})"
+    )
+    words = ["-m", "tacit.run", "--share=out", script]
+    variables = {"TACIT_SECRET": 64 * "a", "TACIT_PORT": str(launch.free_port())}
+    with (
+        launch.Machine(tmp_path / "a", *torchrun, "--node-rank=0", *words, **variables) as first,
+        launch.Machine(tmp_path / "b", *torchrun, "--node-rank=1", *words, **variables) as second,
+    ):
+        request_save(first, 1, second)
+        first.kill()
+        assert "run `tacit restore out` here" in second.finish(1)
 
 
 def save_in_the_background():

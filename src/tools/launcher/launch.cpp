@@ -33,13 +33,14 @@ class Launcher {
       const int max_restarts = roster->options.max_restarts;
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
       const int spent = std::min(restarts, roster->machine(0).restarts);
-      const bool is_final = failure->is_permanent || spent == max_restarts || gateway_.poll().stop;
-      if (is_final || !settings_.is_first) offer_recovery();
+      const tcp::Gateway::State state = poll_gateway();
+      const bool is_final = failure->is_permanent || spent == max_restarts || state.stop;
+      if (is_final || !(settings_.is_first || state.is_restart_planned)) offer_recovery();
       if (is_final) return finish(failure->code);
       output_.log(restarts < max_restarts
                       ? fmt::format("restarting (restart {} of {})", restarts + 1, max_restarts)
                       : "this machine has no restarts left, and waits in case the whole job restarts");
-      if (roster->own == 0 && roster->options.machines > 1)
+      if (roster->own == 0 && roster->options.machines > 1 && !state.is_restart_planned)
         output_.log("waiting for the other machines. If one has stopped, rerun its command");
     }
   }
@@ -97,6 +98,7 @@ class Launcher {
       ranks.advance(signals_);
       handle_signals(&ranks);
       const tcp::Gateway::State state = poll_gateway();
+      if (state.is_restart_planned) ranks.expect_failure();
       if (!ranks.are_running()) break;
       const double now_s = monotonic_seconds();
       if (!state.failure.empty()) remote_failure_s = std::min(remote_failure_s, now_s);

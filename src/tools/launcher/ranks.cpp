@@ -136,7 +136,7 @@ void Ranks::fail(const Failure& failure) {
 
 // Prints the cause once, before the launcher signals the other ranks.
 void Ranks::settle_failure() {
-  if (!failure_ || std::exchange(is_failure_final_, true)) return;
+  if (!failure_ || std::exchange(is_failure_final_, true) || is_failure_expected_) return;
   const int others = failure_->is_permanent ? 0 : running();
   const std::string suffix =
       fmt::format("; {} {} {} s to exit", others, others == 1 ? "rank has" : "ranks have", settings_.grace_s);

@@ -33,6 +33,8 @@ class Ranks {
   void advance(const Stream& signals);
   // Ends the ranks, after they have had time to report the cause. Only the first failure counts.
   void fail(const Failure& failure);
+  // Omits the report of a failure, because the ranks have been told to exit.
+  void expect_failure() { is_failure_expected_ = true; }
   // Passes on a signal with which the user stops the job. A second one kills the ranks.
   void stop(int number);
   // Signals the process group of every running rank.
@@ -73,6 +75,7 @@ class Ranks {
   int stop_requests_ = 0;
   std::optional<Failure> failure_;
   bool is_failure_final_ = false;
+  bool is_failure_expected_ = false;
   double failed_s_ = never, give_up_s_ = never;
   std::multimap<double, int> scheduled_signals_;  // by time
 };

@@ -146,9 +146,7 @@ class Status:
         network.reserved_link = _MIRROR_SHARE if status.is_sending else 0
         self._has_sent_checkpoint |= status.is_sending
         if status.must_restart:
-            reason = "the job restarts from its new checkpoint, to replace the lost machines"
-            network.job.abort(reason)  # the script may catch the error
-            network.fail(reason)
+            network.restart()
 
     def _summarize(self) -> str:
         assert self._samples is not None

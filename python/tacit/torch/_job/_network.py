@@ -12,6 +12,7 @@ from ._settings import Settings
 from ._store import LOOPBACK, serve_store
 
 _CAUSE_S = 2  # for the cause of a failure to travel through rank 0
+_PLANNED_RESTART = "the job restarts from its new checkpoint, to replace the lost machines"
 
 
 class Network:
@@ -102,8 +103,14 @@ class Network:
 
     def fail(self, failure: str) -> NoReturn:
         """Raise PeerLostError with the first reason to stop."""
-        self.failure = self.failure or failure
+        is_planned = failure.endswith(_PLANNED_RESTART)  # so no rank has failed
+        self.failure = self.failure or (_PLANNED_RESTART if is_planned else failure)
         raise PeerLostError(self.failure) from None
+
+    def restart(self) -> NoReturn:
+        """End this start on all ranks, even if the script catches the error."""
+        self.job.abort(_PLANNED_RESTART)
+        self.fail(_PLANNED_RESTART)
 
     def abort(self, error: BaseException) -> None:
         """Send the other ranks the reason for which this one exits."""

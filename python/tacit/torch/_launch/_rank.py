@@ -8,6 +8,7 @@ import math
 import os
 import pathlib
 import secrets
+import shlex
 import signal
 import sys
 import tempfile
@@ -93,6 +94,7 @@ def run_in_job(
     except BaseException as error:
         if os.getpid() == pid:
             network.abort(error)
+            _offer_recovery(network)
         raise
     finally:
         if os.getpid() == pid:
@@ -123,6 +125,22 @@ def _logging(
     later = (first.with_name(f"{first.name}.start{number}") for number in itertools.count(2))
     unused = next(path for path in itertools.chain([first], later) if not path.exists())
     return Recorder(unused, run)
+
+
+def _offer_recovery(network: Network) -> None:
+    """After a failure, say how to use this machine's mirror, unless `tacit launch` does."""
+    if "TACIT_GATEWAY" in os.environ or not network.is_first_of_machine:
+        return
+    with contextlib.suppress(Error):
+        if checkpoint := network.job.status().checkpoint:
+            restore = f"run `tacit restore {shlex.join(network.settings.share)}` here"
+            remedy = (
+                f"If the first machine is lost, {restore} and on the others, and start a new job "
+                "with this machine as --node-rank 0 and --master-addr"
+                if network.rank
+                else f"If a save has been interrupted, {restore} and on the other machines"
+            )
+            inform(f"the mirror has the checkpoint of {checkpoint}. {remedy}")
 
 
 def _leave(network: Network) -> None:

@@ -70,6 +70,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       state_.failure.clear();
       state_.summary.clear();
       state_.have_ranks_joined = false;
+      state_.is_restart_planned = false;
       router_.set_roster(std::nullopt);
       is_connected() ? send({LauncherMessage::Kind::apply, pack(self_)}) : connect_to_registrar();
     });
@@ -205,6 +206,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       case Kind::failed:
         if (state_.roster) state_.failure = message.text;
         return;
+      case Kind::restart: state_.is_restart_planned = true; return;
       case Kind::stop:
         state_.stop = message.text;
         if (!registrar_) loop_.post([this] { channel_.reset(); });
@@ -251,6 +253,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     if (roster.own < 0 || roster.own >= std::ssize(roster.machines)) fail("the roster lacks this machine");
     is_applying_ = false;
     if (!state_.roster && share_client_) share_client_->begin_start();
+    if (!state_.roster && share_server_) share_server_->begin_start();
     if (!state_.roster) state_.roster = roster;
     router_.set_roster(roster);
   }
@@ -321,6 +324,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
         status.must_restart = registrar_->can_replace(progress->lost_machines, [this](std::uint64_t machine) {
           return share_server_->is_prepared(machine);
         });
+        if (status.must_restart) registrar_->announce_restart();
       }
     }
     return status;

@@ -34,6 +34,7 @@ class Gateway {
     std::string checkpoint;             // the time of this job's latest one in the mirror, if any
     bool is_invited = false;            // connected to another machine's registrar
     bool have_ranks_joined = false;     // a Job, through which they learn of that failure themselves
+    bool is_restart_planned = false;    // so the ranks' exits are no sign of a failure
     bool has_running_machines = false;  // on the first machine, whether others may still need it
   };
 

@@ -131,6 +131,8 @@ struct LauncherMessage {
     failed,   // to a machine: `text` is the failure of another one, which ends this start
     notice,   // to a machine: `text` is for its user
     stop,     // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
+    restart,  // to a machine: the ranks are about to exit, so that replacements can take part in the next
+              // start
   };
 
   Kind kind = Kind::notice;
@@ -167,7 +169,7 @@ inline constexpr std::tuple max_values{true,
                                        static_cast<Channel>(channels - 1),
                                        RoundKind::finish,
                                        ErrorKind::other,
-                                       LauncherMessage::Kind::stop};
+                                       LauncherMessage::Kind::restart};
 
 template <class T>
 void write(std::string& out, T& value) {

@@ -37,6 +37,12 @@ bool Registrar::can_replace(int lost_machines, const std::function<bool(std::uin
   return restarts_for_replacements() && lost_machines > 0 && applicants >= lost_machines;
 }
 
+void Registrar::announce_restart() {
+  for (Client& client : clients_) {
+    if (client.index >= 0) send(client, {LauncherMessage::Kind::restart});
+  }
+}
+
 bool Registrar::restarts_for_replacements() const {
   return roster_ && !options_.share.empty() && roster_->machine(0).restarts < options_.max_restarts;
 }

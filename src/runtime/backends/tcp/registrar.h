@@ -24,6 +24,8 @@ class Registrar {
   // place.
   [[nodiscard]] bool can_replace(int lost_machines,
                                  const std::function<bool(std::uint64_t machine)>& is_prepared) const;
+  // Tells the running machines that this start ends on purpose.
+  void announce_restart();
   // Tells the other machines that no further start follows. `reason` is empty after a success.
   void stop(const std::string& reason);
   // Return whether any other machine still runs ranks, or is still connected.

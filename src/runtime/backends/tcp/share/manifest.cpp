@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <array>
 #include <ctime>
+#include <set>
 
 #include "backends/tcp/messages.h"
 #include "backends/tcp/share/file.h"
@@ -103,6 +104,13 @@ Manifest scan(const Roots& roots) {
 Manifest without_logs(Manifest files) {
   std::erase_if(files, std::mem_fn(&Entry::is_log));
   return files;
+}
+
+Manifest missing_from(const Manifest& files, Manifest entries) {
+  std::set<std::pair<std::uint32_t, std::string_view>> paths;
+  for (const Entry& file : files) paths.emplace(file.root, file.name);
+  std::erase_if(entries, [&](const Entry& entry) { return paths.contains({entry.root, entry.name}); });
+  return entries;
 }
 
 void reuse_digests(Manifest& files, const Manifest& known) {

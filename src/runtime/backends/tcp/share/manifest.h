@@ -44,6 +44,9 @@ Manifest scan(const Roots& roots);
 
 Manifest without_logs(Manifest files);
 
+// Returns those of the `entries` whose paths are not among the `files`.
+Manifest missing_from(const Manifest& files, Manifest entries);
+
 // Copies the digests of the files that have not been modified since `known`.
 void reuse_digests(Manifest& files, const Manifest& known);
 

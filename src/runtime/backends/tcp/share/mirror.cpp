@@ -21,6 +21,7 @@ namespace {
 namespace fs = std::filesystem;
 
 constexpr const char* relocation_hint = "TACIT_MIRROR selects another directory";
+constexpr const char* installed_name = "installed";  // lists the files that `install` has written
 
 fs::path create_mirror_directory(fs::path directory) {
   std::error_code error;
@@ -39,14 +40,26 @@ bool is_root_link(const Entry& entry) {
   return !entry.is_file() && entry.name.empty();
 }
 
-// Throws Error if a link would redirect a write, perhaps out of the entry's root.
-void check_containment(const Entry& entry, const Roots& roots) {
+// Returns a link that would redirect a write, perhaps out of the entry's root.
+std::optional<fs::path> find_link(const Entry& entry, const Roots& roots) {
   fs::path path = roots[entry.root];
   for (const fs::path& name : fs::path(entry.name).parent_path()) {
     path /= name;
-    if (fs::is_symlink(path))
-      fail("{} is a link, and its files differ from the first machine's; remove it", path.string());
+    if (fs::is_symlink(path)) return path;
   }
+  return std::nullopt;
+}
+
+void check_containment(const Entry& entry, const Roots& roots) {
+  if (const auto link = find_link(entry, roots))
+    fail("{} is a link, and its files differ from the first machine's; remove it", link->string());
+}
+
+// Also removes those of its directories within the root that become empty.
+void remove_file(const Entry& file, const Roots& roots) {
+  std::error_code ignored;
+  fs::path name = file.name;
+  while (!name.empty() && fs::remove(roots[file.root] / name, ignored)) name = name.parent_path();
 }
 
 // Moves a root, or else the content of a directory, which may be a mount point. Returns the new place.
@@ -103,15 +116,12 @@ bool Mirror::is_locked(const fs::path& directory) {
 }
 
 std::optional<Manifest> Mirror::manifest(Version version) const {
-  const std::optional<std::string> text = try_read_file(path_of(version));
-  if (!text) return std::nullopt;
-  auto files = unpack<Manifest>(*text);
-  validate(files, roots_);
-  return files;
+  return read_manifest(path_of(version));
 }
 
 void Mirror::collect(const Manifest& kept) {
-  std::set<fs::path> used = {directory_ / "lock", path_of(Version::latest), path_of(Version::previous)};
+  std::set<fs::path> used = {directory_ / "lock", directory_ / installed_name, path_of(Version::latest),
+                             path_of(Version::previous)};
   for (const auto& files : {manifest(Version::latest), manifest(Version::previous), std::optional(kept)}) {
     for (const Entry& file : files.value_or(Manifest()))
       used.insert({object(directory_, file), partial(file)});
@@ -192,13 +202,8 @@ void Mirror::commit(const Manifest& files, bool is_new_save) {
       fail<ErrorKind::io>("the copy of {} has been deleted from {}", file.path(roots_).string(),
                           directory_.string());
   }
-  const auto write = [this](const Manifest& content, Version version) {
-    File file(directory_ / "manifest", O_WRONLY | O_CREAT | O_TRUNC);
-    file.write(pack(content));
-    file.replace(path_of(version));
-  };
-  if (latest && is_new_save) write(*latest, Version::previous);
-  write(files, Version::latest);
+  if (latest && is_new_save) write_manifest(*latest, path_of(Version::previous));
+  write_manifest(files, path_of(Version::latest));
 }
 
 void Mirror::install(const Manifest& files, const std::function<void(const Manifest&)>& fetch) {
@@ -231,6 +236,7 @@ void Mirror::install(const Manifest& files, const std::function<void(const Manif
   for (std::size_t root = 0; root < roots.size(); ++root) {
     if (roots[root] != roots_[root]) write_link(roots_[root], roots[root]);
   }
+  remove_superseded(files, outdated);
 }
 
 // Files that remained might be parts of a later checkpoint, from which the script would try to resume.
@@ -268,6 +274,37 @@ bool Mirror::is_installed(const Entry& entry, const Roots& roots) const {
   const std::uint64_t size = fs::file_size(path, error);
   const bool may_match = !error && (entry.is_log() ? size >= entry.size : size == entry.size);
   return may_match && digest_of(path, entry.size, stop_) == entry.digest;
+}
+
+// Only the first machine's script deletes its old checkpoints. A copy stays if it has been modified, or if
+// the first machine has nothing newer, because it may then be the only one.
+void Mirror::remove_superseded(const Manifest& files, const Manifest& written) {
+  const Manifest earlier = read_manifest(directory_ / installed_name).value_or(Manifest());
+  std::int64_t newest_ns = 0;
+  for (const Entry& file : without_logs(files)) newest_ns = std::max(newest_ns, file.modified_ns);
+  Manifest superseded = missing_from(files, earlier);
+  std::erase_if(superseded, [&](const Entry& file) { return file.modified_ns >= newest_ns; });
+  for (const Entry& file : without_logs(superseded)) {
+    if (file.is_file() && !find_link(file, roots_) && is_installed(file, roots_)) remove_file(file, roots_);
+  }
+  Manifest installed = missing_from(written, missing_from(superseded, earlier));
+  installed.insert(installed.end(), written.begin(), written.end());
+  std::ranges::sort(installed);
+  if (installed != earlier) write_manifest(installed, directory_ / installed_name);
+}
+
+void Mirror::write_manifest(const Manifest& files, const fs::path& path) const {
+  File file(directory_ / "manifest", O_WRONLY | O_CREAT | O_TRUNC);
+  file.write(pack(files));
+  file.replace(path);
+}
+
+std::optional<Manifest> Mirror::read_manifest(const fs::path& path) const {
+  const std::optional<std::string> text = try_read_file(path);
+  if (!text) return std::nullopt;
+  auto files = unpack<Manifest>(*text);
+  validate(files, roots_);
+  return files;
 }
 
 void Mirror::write_file(const Entry& file, const Roots& roots) {

@@ -51,6 +51,7 @@ class Mirror {
   void commit(const Manifest& files, bool is_new_save);
 
   // Writes those entries to the roots that differ there. `fetch` must first give their files objects.
+  // Deletes the files of earlier calls that these have superseded.
   void install(const Manifest& files, const std::function<void(const Manifest&)>& fetch);
   // Verifies a checkpoint, makes it the latest, and replaces the roots with it. `on_moved` first receives
   // the new places of their files.
@@ -61,6 +62,9 @@ class Mirror {
   [[nodiscard]] std::filesystem::path partial(const Entry& file) const;
   [[nodiscard]] std::uint64_t received_bytes(const Entry& file) const;
   [[nodiscard]] bool is_installed(const Entry& entry, const Roots& roots) const;
+  void remove_superseded(const Manifest& files, const Manifest& written);
+  void write_manifest(const Manifest& files, const std::filesystem::path& path) const;
+  [[nodiscard]] std::optional<Manifest> read_manifest(const std::filesystem::path& path) const;
   void write_file(const Entry& file, const Roots& roots);
   void write_link(const std::filesystem::path& path, const std::filesystem::path& target) const;
   [[nodiscard]] std::filesystem::path prepare_beside(const std::filesystem::path& path) const;

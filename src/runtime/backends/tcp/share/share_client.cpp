@@ -53,12 +53,21 @@ void ShareClient::run(const std::stop_token& stop) {
 }
 
 void ShareClient::copy_current_files(const ShareConnection& server, const std::stop_token& stop) {
-  const Manifest files = request(server, {.kind = ShareRequest::current_files}).files;
+  const Offer offer = request(server, {.kind = ShareRequest::current_files});
+  const Manifest& files = offer.files;
   if (without_logs(files).empty()) warn_of_earlier_checkpoint(stop);
   if (!files.empty()) {
     Mirror mirror(directory_, roots_, stop);
-    mirror.install(
-        files, [&](const Manifest& outdated) { download(server, mirror, outdated, "copying " + names_); });
+    const auto fetch = [&](const Manifest& needed) { download(server, mirror, needed, "copying " + names_); };
+    // On shared storage, the first machine has moved them.
+    if (offer.is_rollback && !missing_from(files, without_logs(scan(roots_))).empty()) {
+      fetch(files);
+      mirror.restore(files, [this](const std::filesystem::path& place) {
+        notify_("the job returns to an earlier checkpoint; moved the later files to " + place.string());
+      });
+    } else {
+      mirror.install(files, fetch);
+    }
   }
   const std::lock_guard lock(mutex_);
   state_.is_starting = false;

@@ -36,7 +36,12 @@ void ShareServer::serve(std::uint64_t machine, int socket) {
   });
 }
 
+void ShareServer::begin_start() {
+  if (start_files_ == StartFiles::doubtful) start_files_ = StartFiles::unusable;
+}
+
 bool ShareServer::on_step(std::uint64_t min_save_bytes) {
+  start_files_ = StartFiles::usable;
   min_save_bytes_ = min_save_bytes;
   ++steps_;
   return has_just_saved_.exchange(false);
@@ -172,6 +177,7 @@ void ShareServer::answer(Client& client, const ShareConnection& connection, cons
 
 std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_token& stop) {
   const std::lock_guard listing(listing_mutex_);
+  if (start_files_ == StartFiles::unusable) roll_back(stop);
   Manifest files = scan(roots_);
   for (std::uint32_t root = 0; root < roots_.size(); ++root) {
     if (std::ranges::count(files, root, &Entry::root) > 0) continue;
@@ -187,13 +193,28 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   const std::lock_guard lock(mutex_);
   if (latest_ && known_ != current) {  // the failure before this restart may have interrupted a save
     known_ = current;
-    notify_(
-        fmt::format("the shared files have changed since the complete checkpoint of {}. If the script cannot "
-                    "resume from them, "
-                    "stop the job and run `tacit restore`",
-                    latest_time_));
+    start_files_ = StartFiles::doubtful;
+    notify_(fmt::format(
+        "the shared files have changed since the complete checkpoint of {}. If the script cannot resume from "
+        "them, the next restart returns to that, as `tacit restore` does",
+        latest_time_));
   }
-  return std::make_shared<const Offer>(Offer{std::move(files)});
+  const bool is_rollback = start_files_ == StartFiles::restored;
+  return std::make_shared<const Offer>(Offer{.files = std::move(files), .is_rollback = is_rollback});
+}
+
+void ShareServer::roll_back(const std::stop_token& stop) {
+  Mirror mirror(directory_, roots_, stop);
+  const std::optional<Manifest> files = mirror.manifest(Mirror::Version::latest);
+  if (!files) fail("the mirror in {} has been deleted", directory_.string());
+  notify_(fmt::format("the script has taken no step, so the job returns to the checkpoint of {}",
+                      time_of(*files)));
+  mirror.restore(*files, [this](const std::filesystem::path& place) {
+    notify_("moved the later files to " + place.string());
+  });
+  start_files_ = StartFiles::restored;
+  const std::lock_guard lock(mutex_);
+  known_ = without_logs(scan(roots_));
 }
 
 Manifest ShareServer::offered_files() const {

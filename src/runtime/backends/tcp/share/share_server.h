@@ -19,6 +19,9 @@ class ShareServer {
 
   // Serves a machine on a blocking socket, which it takes over.
   void serve(std::uint64_t machine, int socket);
+  // If the script has been unable to take a step with files that a failure had left behind, this start
+  // returns to the latest complete checkpoint.
+  void begin_start();
   // Notes that rank 0 is in a step, and that a save changes at least this many bytes. Returns true once after
   // each save, unless the files have changed again.
   bool on_step(std::uint64_t min_save_bytes);
@@ -30,6 +33,14 @@ class ShareServer {
   [[nodiscard]] std::string checkpoint() const;
 
  private:
+  // Those that the script gets in this start.
+  enum class StartFiles : unsigned char {
+    usable,    // as far as is known
+    doubtful,  // left behind by a failure, and no step has followed yet
+    unusable,  // the last start has failed with them
+    restored,  // in their place
+  };
+
   // Its fields are guarded by `mutex_`.
   struct Client {
     std::uint64_t machine = 0;
@@ -45,6 +56,7 @@ class ShareServer {
   void import_files(Mirror& mirror, Manifest& files);
   void answer(Client& client, const ShareConnection& connection, const std::stop_token& stop);
   [[nodiscard]] std::shared_ptr<const Offer> list_current_files(const std::stop_token& stop);
+  void roll_back(const std::stop_token& stop);
   // Returns the files that the machines are downloading.
   [[nodiscard]] Manifest offered_files() const;
 
@@ -54,6 +66,7 @@ class ShareServer {
   std::atomic<long> steps_ = 0;
   std::atomic<std::uint64_t> min_save_bytes_ = 0;
   std::atomic<bool> has_just_saved_ = false;
+  std::atomic<StartFiles> start_files_ = StartFiles::usable;
   Manifest imported_;  // by `watcher_` for its latest snapshot, even if that has become invalid
 
   std::mutex listing_mutex_;  // so that the current files are read once for all machines

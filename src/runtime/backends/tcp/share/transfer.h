@@ -23,10 +23,11 @@ struct ShareRequest {
 
 struct Offer {
   Manifest files = {};
-  std::uint64_t saves = 0;  // of this job; a change of a few small files is not one
+  std::uint64_t saves = 0;   // of this job; a change of a few small files is not one
+  bool is_rollback = false;  // so any other files may be parts of an interrupted save
   std::string error = {};
 
-  auto fields() { return std::tie(files, saves, error); }
+  auto fields() { return std::tie(files, saves, is_rollback, error); }
 };
 
 // A blocking connection. If it fails, or a stop is requested, all functions throw Error with the kind

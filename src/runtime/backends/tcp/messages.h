@@ -131,8 +131,7 @@ struct LauncherMessage {
     failed,   // to a machine: `text` is the failure of another one, which ends this start
     notice,   // to a machine: `text` is for its user
     stop,     // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
-    restart,  // to a machine: the ranks are about to exit, so that replacements can take part in the next
-              // start
+    restart,  // to a machine: its ranks are about to exit, so that replacements can join the next start
   };
 
   Kind kind = Kind::notice;

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import job
-from launch import Machine, local_job
+from launch import Machine, free_port, local_job
 
 EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples"
 TEXT = pathlib.Path(__file__).resolve()
@@ -68,10 +68,12 @@ def save_language_model(directory):
     return directory
 
 
-def test_a_checkpoint_of_torchrun_resumes_on_two_sites(tmp_path):
+def test_a_checkpoint_of_plain_ddp_resumes_on_two_sites(tmp_path):
     script = EXAMPLES / "plain_ddp.py", "--samples=3840", "--checkpoint=saved.pt"
-    torchrun = sys.executable, "-m", "tacit.torch._launch._torchrun", "--master-addr=127.0.0.1"
-    with Machine(tmp_path / "a", *torchrun, local_job()[-1], *script, "--epochs=1") as machine:
+    # Those of torchrun, which fails if PyTorch is built without libuv.
+    variables = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "USE_LIBUV": "0"}
+    variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    with Machine(tmp_path / "a", sys.executable, *script, "--epochs=1", **variables) as machine:
         outputs = [machine.finish()]
     outputs.append(launch_machines(tmp_path, ["--share=saved.pt"], *script))
     before, after = (losses(r"epoch (\d+): test loss (\S+)", output) for output in outputs)

@@ -9,6 +9,7 @@ set_property(TARGET tacit_c PROPERTY SOVERSION)  # wheels cannot contain symboli
 set_target_properties(tacit_c tacit_cli PROPERTIES INSTALL_RPATH "" INSTALL_RPATH_USE_LINK_PATH ON)
 install(TARGETS tacit_c LIBRARY DESTINATION ${package} COMPONENT python)
 install(TARGETS tacit_cli RUNTIME DESTINATION ${package}/bin COMPONENT python)
+install(DIRECTORY ${PROJECT_SOURCE_DIR}/include DESTINATION ${SKBUILD_DATA_DIR} COMPONENT python)  # for extensions
 if(TORCH_FOUND)  # the system's LibTorch, which only the program loads
   set_target_properties(tacit_cli PROPERTIES INSTALL_RPATH $ORIGIN)
   install(TARGETS tacit_torch LIBRARY DESTINATION ${package}/bin COMPONENT python)

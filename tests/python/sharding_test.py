@@ -193,6 +193,7 @@ def fail_after_sharding(case):
     if case == "fsdp1":
         fsdp.FullyShardedDataParallel(make_model())
     mesh = mesh_of(data=2, tensor=2)["data"] if case == "tensor" else None
+    dist.barrier()  # the others need rank 0's store until they have created their groups
     model = make_model()
     fsdp.fully_shard(
         model, mesh=mesh, ignored_params={model[2].bias} if case == "ignored" else None

@@ -35,7 +35,7 @@ from ._wrapping import uncompiled
 
 _MAX_PARTS = 16
 _CHECKED_STEPS = 4
-_PHASE_STEPS = 32  # layers that are frozen more often alternate, instead of changing phase
+_PHASE_STEPS = 32  # a layer that is frozen again within these steps counts as alternating
 _NOT_ATTACHED = (
     "no optimizer gets gradients through DistributedDataParallel, FSDP2 or DeepSpeed across all "
     "ranks, so tacit cannot synchronize the sites. Enable the script's DDP mode; on CPUs, "
@@ -73,7 +73,7 @@ class Training:
         )
         self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # their parameters
         self._parts: list[Part] = []
-        self._frozen_steps: dict[int, int] = {}  # each parameter's last, after it has had a part
+        self._frozen_steps: dict[int, int] = {}  # when each parameter was last frozen, by its id
         self._stepped: weakref.WeakSet[Part] = weakref.WeakSet()  # in `usage.step`
         self._buffers: dict[Module, tuple[Part, Buffers]] = {}  # they follow that part's steps
         self._weights: Transfer | None = None  # `Usage.weights` before the optimizer's update

@@ -51,7 +51,7 @@ class Mirror {
   void commit(const Manifest& files, bool is_new_save);
 
   // Writes those entries to the roots that differ there. `fetch` must first give their files objects.
-  // Deletes the files of earlier calls that these have superseded.
+  // Then deletes the files that earlier calls have written, if newer ones have taken their place.
   void install(const Manifest& files, const std::function<void(const Manifest&)>& fetch);
   // Verifies a checkpoint, makes it the latest, and replaces the roots with it. `on_moved` first receives
   // the new places of their files.

@@ -59,7 +59,7 @@ void ShareClient::copy_current_files(const ShareConnection& server, const std::s
   if (!files.empty()) {
     Mirror mirror(directory_, roots_, stop);
     const auto fetch = [&](const Manifest& needed) { download(server, mirror, needed, "copying " + names_); };
-    // On shared storage, the first machine has moved them.
+    // On shared storage, the first machine has already moved the later files.
     if (offer.is_rollback && !missing_from(files, without_logs(scan(roots_))).empty()) {
       fetch(files);
       mirror.restore(files, [this](const std::filesystem::path& place) {

@@ -33,7 +33,7 @@ class ShareServer {
   [[nodiscard]] std::string checkpoint() const;
 
  private:
-  // Those that the script gets in this start.
+  // What is known about the files that the script gets in this start.
   enum class StartFiles : unsigned char {
     usable,    // as far as is known
     doubtful,  // left behind by a failure, and no step has followed yet

@@ -74,7 +74,7 @@ class Slurm(cluster.HostsTestCase):
     def check_job(self, *script):
         programs = pathlib.Path(cluster.PROGRAM).parent
         self.base_env |= {
-            "PATH": f"{programs}:{os.environ['PATH']}",
+            "PATH": f"{programs}:{ROOT}/build/venv/bin:{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT / "python"),
             "TACIT_LIBRARY": str(programs / "src/libtacit_c.so"),
         }

@@ -176,8 +176,6 @@ if(Python3_FOUND AND NOT TACIT_SANITIZE)
   add_hosts_test(Docs.MpirunCommands docs_test.py Mpirun)
   add_hosts_test(Docs.TorchrunCommands docs_test.py Torchrun)
   add_hosts_test(MultiHost.SlurmLaunchesAScript slurm_test.py)
-  set_tests_properties(Docs.TorchrunCommands PROPERTIES
-    ENVIRONMENT_MODIFICATION "PATH=path_list_prepend:${PROJECT_SOURCE_DIR}/build/venv/bin")
 endif()
 if(MPI_CXX_FOUND AND Python3_FOUND AND NOT TACIT_SANITIZE)
   add_subdirectory(mpi)

@@ -14,6 +14,7 @@ import tempfile
 import time
 import unittest
 
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 PROGRAM = os.environ["TACIT_PROGRAM"]
 GOLDEN_NODE = os.environ["TACIT_GOLDEN_NODE"]
 ADDRESSES = os.environ["TACIT_HOSTS"].split()
@@ -21,6 +22,9 @@ ENDLESS = ["--steps", "1000000000", "--log-every", "20"]
 PORT = 29600
 TIMEOUT_S = 60
 SKIPPED = 77
+
+# For torchrun and a python3 with PyTorch. CMake cannot set this, because pyenv prepends its own.
+os.environ["PATH"] = f"{ROOT}/build/venv/bin:{os.environ['PATH']}"
 
 
 def check_output(*args):

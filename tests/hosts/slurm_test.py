@@ -8,7 +8,6 @@ import unittest
 
 import cluster
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 CONFIG = """
 ClusterName=lab
 SlurmctldHost=host1
@@ -74,8 +73,8 @@ class Slurm(cluster.HostsTestCase):
     def check_job(self, *script):
         programs = pathlib.Path(cluster.PROGRAM).parent
         self.base_env |= {
-            "PATH": f"{programs}:{ROOT}/build/venv/bin:{os.environ['PATH']}",
-            "PYTHONPATH": str(ROOT / "python"),
+            "PATH": f"{programs}:{os.environ['PATH']}",
+            "PYTHONPATH": str(cluster.ROOT / "python"),
             "TACIT_LIBRARY": str(programs / "src/libtacit_c.so"),
         }
         (self.directory / "train.py").write_text(SCRIPT)
@@ -84,7 +83,7 @@ class Slurm(cluster.HostsTestCase):
         flags = ["--max-restarts=1", "--method=parallel"]
         batch = ["sbatch", "--wait", "--nodes=2", f"--output={log}"]
         self.addCleanup(lambda: print(log.read_text()))
-        self.slurm(*batch, ROOT / "examples/launch.sbatch", *flags, *script)
+        self.slurm(*batch, cluster.ROOT / "examples/launch.sbatch", *flags, *script)
         models = dict(re.findall(r"(host\d) has the model (.*?);", log.read_text()))
         self.assertEqual(models["host2"], models["host3"])
         self.assertIn("restart 1 of 1", log.read_text())

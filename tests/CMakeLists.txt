@@ -16,7 +16,7 @@ endif()
 
 # Tests and their helpers.
 file(GLOB test_sources CONFIGURE_DEPENDS *.cpp */*.cpp)
-list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|public|torch)/|_node.cpp$")
+list(FILTER test_sources EXCLUDE REGEX "/tests/(fuzz|install|mpi|public|share|torch)/|_node.cpp$")
 if(TACIT_SANITIZE STREQUAL "thread")  # only the multithreaded tests
   set(shared ${test_sources})
   list(FILTER shared EXCLUDE REGEX "_test.cpp$")
@@ -74,6 +74,19 @@ else()
 endif()
 
 add_subdirectory(public)
+
+# A program of its own, because it injects faults into system calls.
+if(NOT TACIT_SANITIZE)
+  add_executable(share_chaos_test share/chaos_test.cpp paths.cpp)
+  target_include_directories(share_chaos_test PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+  target_compile_options(share_chaos_test PRIVATE ${effort})
+  target_compile_definitions(share_chaos_test PRIVATE ${ASIO_DEFINITIONS})
+  target_link_libraries(share_chaos_test PRIVATE tacit_tools GTest::gtest_main)
+  target_link_options(share_chaos_test PRIVATE LINKER:--wrap=write,--wrap=fsync,--wrap=renameat2)
+  add_dependencies(share_chaos_test tacit_cli)
+  gtest_discover_tests(share_chaos_test DISCOVERY_TIMEOUT 60 TEST_FILTER Quick/*)
+  gtest_discover_tests(share_chaos_test DISCOVERY_TIMEOUT 60 TEST_FILTER Long/* PROPERTIES LABELS chaos)
+endif()
 
 if(TORCH_FOUND)
   file(GLOB torch_tests CONFIGURE_DEPENDS torch/*_test.cpp)

@@ -1,12 +1,13 @@
-// Tests the parts of `--share` that need no job. tests/python/share_test.py has the others.
+// Tests the parts of `--share` that need no job. tests/python/share_test.py and tests/share have
+// the others.
 #include <fcntl.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <fstream>
 
-#include "backends/tcp/share/mirror.h"
 #include "backends/tcp/share/save_watcher.h"
+#include "backends/tcp/share/shared_paths.h"
 #include "base/system.h"
 #include "error_of.h"
 #include "temp_directory.h"
@@ -20,10 +21,14 @@ using testing::HasSubstr;
 class Mirrors : public testing::Test {
  protected:
   // Returns the entry of a file that the peer has.
-  Entry offer(const std::string& name, const std::string& content) {
+  Entry offer(const std::string& name, const std::string& content, std::int64_t time_s = 0) {
     Digester digester;
     digester.add(content);
-    Entry file{.name = name, .size = content.size(), .mode = 0644, .digest = digester.finish()};
+    Entry file{.name = name,
+               .size = content.size(),
+               .modified_ns = time_s * ns_per_s,
+               .mode = 0644,
+               .digest = digester.finish()};
     contents_[file.digest] = content;
     return file;
   }
@@ -37,28 +42,53 @@ class Mirrors : public testing::Test {
     }
   }
 
-  void update(const Manifest& files) {
+  void update(const Manifest& files, const Manifest& local_files = {}) {
     mirror_.reserve(files, {});
     download(files);
-    mirror_.commit(files, true);
+    Save save = find_last_save(files, 1);
+    save.source = source;
+    save.follow({});
+    mirror_.commit({files, save, local_files});
     mirror_.collect({});
+  }
+
+  SharedPaths paths() {
+    return {settings_, mirror_, [this](const std::string& text) { notices_ += text; }};
   }
 
   void install(const Manifest& files) {
     validate(files, {root_});
-    mirror_.install(files, [this](const Manifest& outdated) { download(outdated); });
+    paths().install(files, paths().find_outdated(files), source,
+                    [this](const Manifest& outdated) { download(outdated); });
   }
 
   std::string restored(Mirror::Version version = Mirror::Version::latest) {
-    mirror_.restore(mirror_.manifest(version).value(), [](const auto&) {});
+    paths().restore(mirror_.checkpoint(version).value());
     return try_read_file(root_ / "model").value_or("missing");
   }
 
+  void create(const std::string& name, const std::string& content) const {
+    create_directories((root_ / name).parent_path());
+    std::ofstream(root_ / name) << content;
+  }
+
+  [[nodiscard]] ShareSettings settings_with(const std::filesystem::path& mirror) const {
+    ShareSettings settings({root_});
+    settings.mirror = mirror;
+    return settings;
+  }
+
+  static constexpr std::uint64_t source = 7;
   const TempDirectory temporary_;
-  const std::filesystem::path base_ = temporary_.path(), root_ = base_ / "out", directory_ = base_ / "mirror";
-  Mirror mirror_{directory_, {root_}};
+  const std::filesystem::path base_ = canonical(temporary_.path());
+  const std::filesystem::path root_ = base_ / "out";
+  const std::filesystem::path aside_ = base_ / ".tacit-old1";
+  const std::filesystem::path directory_ = base_ / "mirror";
+  const ShareSettings settings_ = settings_with(directory_);
+  Mirror mirror_{settings_};
   std::map<std::string, std::string> contents_;
   std::string downloaded_;
+  std::string notices_;
 };
 
 TEST_F(Mirrors, KeepTwoCheckpointsAndDownloadOnlyWhatIsNew) {
@@ -66,37 +96,66 @@ TEST_F(Mirrors, KeepTwoCheckpointsAndDownloadOnlyWhatIsNew) {
   EXPECT_EQ(downloaded_, "c123");
   EXPECT_EQ(restored(), "3");
   EXPECT_EQ(restored(Mirror::Version::previous), "2");
-  EXPECT_EQ(restored(), "2") << "a restored checkpoint becomes the latest";
   EXPECT_FALSE(exists(Mirror::object(directory_, offer("model", "1"))));
-  EXPECT_EQ(try_read_file(root_ / ".tacit-old1/model"), "3");
+  EXPECT_EQ(try_read_file(aside_ / "out/model"), "3");
+  EXPECT_FALSE(exists(aside_ / "out/config")) << "it does not differ";
 }
 
-TEST_F(Mirrors, DeleteOnlyTheirOwnCopiesOfOlderCheckpoints) {
-  const auto saved = [this](const std::string& name, std::int64_t time_ns) {
-    Entry file = offer(name, name);
-    file.modified_ns = time_ns;
-    return file;
-  };
-  install({saved("1/model", 1), saved("2/model", 2), saved("edited", 1), saved("moved/model", 1)});
-  std::ofstream(root_ / "2/own") << "own";
-  std::ofstream(root_ / "edited") << "EDITED";
+TEST_F(Mirrors, DeleteOnlyTheirOwnCopiesThatANewerCheckpointHasReplaced) {
+  install({offer("1/model", "1", 1), offer("2/model", "2", 2), offer("4/model", "torn", 4),
+           offer("edited", "e", 1), offer("moved/model", "m", 1)});
+  create("2/own", "own");
+  create("edited", "E");
   rename(root_ / "moved", base_ / "archive");
   create_directory_symlink(base_ / "archive", root_ / "moved");
-  install({saved("0/model", 0)});
-  EXPECT_TRUE(exists(root_ / "1/model")) << "the first machine has nothing newer";
-  install({saved("3/model", 3)});
-  for (const char* name : {"0", "1", "2/model"}) EXPECT_FALSE(exists(root_ / name)) << name;
+  update({offer("3/model", "3", 3)});
+  install({offer("3/model", "3", 3)});
+  for (const char* name : {"1", "2/model"}) {
+    EXPECT_FALSE(exists(root_ / name)) << name;
+    EXPECT_FALSE(exists(aside_ / "out" / name)) << name;
+  }
+  EXPECT_FALSE(exists(root_ / "4"));
+  EXPECT_EQ(try_read_file(aside_ / "out/4/model"), "torn") << "no complete checkpoint is newer";
   for (const char* name : {"2/own", "3/model", "edited", "moved/model"})
     EXPECT_TRUE(exists(root_ / name)) << name;
 }
 
+TEST_F(Mirrors, MoveFilesBackWithoutOverwritingAny) {
+  create("model", "own");
+  install({offer("model", "first")});
+  EXPECT_THAT(notices_, HasSubstr("--from " + aside_.string()));
+  paths().move_back(aside_);
+  EXPECT_EQ(try_read_file(root_ / "model"), "own");
+  EXPECT_EQ(try_read_file(base_ / ".tacit-old2/out/model"), "first");
+  EXPECT_FALSE(exists(aside_));
+  EXPECT_THAT(error_of([&] { paths().move_back(root_); }), HasSubstr("is not a directory to which"));
+}
+
+TEST_F(Mirrors, RestoreMovesOnlyThePartsOfLaterCheckpoints) {
+  for (const char* name : {"1/rank1", "2/rank1", "2/model", "rank1.log"}) create(name, name);
+  create_directory(root_ / "3");
+  update({offer("1/model", "1", 1)}, {{.name = "1/rank1"}});
+  restored();
+  for (const char* name : {"1/model", "1/rank1", "rank1.log"}) EXPECT_TRUE(exists(root_ / name)) << name;
+  for (const char* name : {"2", "3"}) EXPECT_FALSE(exists(root_ / name)) << name;
+  EXPECT_EQ(try_read_file(aside_ / "out/2/rank1"), "2/rank1");
+}
+
 TEST_F(Mirrors, AreLockedWhileInUse) {
-  const std::filesystem::path other = base_ / "other";
+  const ShareSettings other = settings_with(base_ / "other");
   {
-    const Mirror mirror(other, {root_});
+    const Mirror mirror(other);
     EXPECT_TRUE(Mirror::is_locked(other));
   }
   EXPECT_FALSE(Mirror::is_locked(other));
+}
+
+TEST_F(Mirrors, BelongToTheirUserAlone) {
+  EXPECT_EQ(status(directory_).permissions(), std::filesystem::perms::owner_all);
+  create_directory_symlink(directory_, base_ / "link");
+  const std::filesystem::path foreign = geteuid() == 0 ? base_ / "link" : "/usr";
+  for (const std::filesystem::path& path : {base_ / "link", foreign})
+    EXPECT_THAT(error_of([&] { Mirror{settings_with(path)}; }), HasSubstr("belongs to another user"));
 }
 
 TEST_F(Mirrors, ResumeAnInterruptedDownload) {
@@ -107,7 +166,7 @@ TEST_F(Mirrors, ResumeAnInterruptedDownload) {
     fail("lost");
   };
   EXPECT_THROW(mirror_.receive(file, interrupted), Error);
-  EXPECT_THROW(mirror_.commit({file}, true), Error);
+  EXPECT_THROW(mirror_.commit({{file}, {}}), Error);
   EXPECT_EQ(restored(), "old");
   update({file});
   EXPECT_EQ(downloaded_, "oldef");
@@ -118,11 +177,12 @@ TEST_F(Mirrors, RejectDamagedBytes) {
   const Entry file = offer("model", "good");
   contents_[file.digest] = "evil";
   EXPECT_THAT(error_of([&] { update({file}); }), HasSubstr("wrong checksum"));
-  update({offer("model", "good")});
-  EXPECT_EQ(restored(), "good");
+  update({offer("config", "new"), offer("model", "good")});
+  create("config", "old");
   std::ofstream(Mirror::object(directory_, file)) << "rust";
   EXPECT_THAT(error_of([&] { restored(); }), HasSubstr("is damaged"));
-  EXPECT_EQ(try_read_file(root_ / "model"), "good");
+  EXPECT_EQ(try_read_file(root_ / "config"), "old") << "no file moves before all replacements are written";
+  EXPECT_EQ(std::distance(std::filesystem::directory_iterator(root_), {}), 1);
 }
 
 TEST_F(Mirrors, DropOnlyThePreviousCheckpointForSpace) {
@@ -130,8 +190,11 @@ TEST_F(Mirrors, DropOnlyThePreviousCheckpointForSpace) {
   Entry huge = offer("model", "3");
   huge.size = std::filesystem::space(base_).capacity;
   EXPECT_THAT(error_of([&] { update({huge}); }), HasSubstr("MB of free space"));
-  EXPECT_FALSE(mirror_.manifest(Mirror::Version::previous));
+  EXPECT_FALSE(mirror_.checkpoint(Mirror::Version::previous));
   EXPECT_EQ(restored(), "2");
+  mirror_.retire_latest();
+  EXPECT_THROW(update({huge}), Error);
+  EXPECT_TRUE(mirror_.checkpoint(Mirror::Version::previous)) << "it is the only one";
 }
 
 TEST_F(Mirrors, APeerCannotWriteOutsideTheSharedPath) {
@@ -175,7 +238,7 @@ TEST_F(Mirrors, AnOpenFileHasAWriter) {
 
 TEST(SaveWatcher, NeedsAStepAndAPauseAfterTheLastChange) {
   const Manifest one = {{.name = "model", .size = 1}}, two = {{.name = "model", .size = 2}};
-  SaveWatcher watcher;
+  SaveWatcher watcher(2);
   EXPECT_FALSE(watcher.observe({{}, false, 1, 10})) << "there is no file";
   EXPECT_FALSE(watcher.observe({one, false, 5, 20}));
   EXPECT_FALSE(watcher.observe({one, false, 5, 90})) << "the script may still be saving";

@@ -22,10 +22,24 @@ import launch
 from training import make_model, make_optimizer, rank, train
 
 
-def create(directory, files):
+def create(directory, files, age_s=0):
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
+        if age_s:
+            os.utime(directory / name, 2 * (time.time() - age_s,))
+
+
+def printed_commands(output):
+    return re.findall(r"(?m)^  (cd .*)", output)
+
+
+def run_printed(command):
+    """Run a printed command up to any `tacit launch`, and return the flags of that."""
+    restore, _, start = command.partition(" && tacit launch ")
+    path = f"{os.path.dirname(job.PROGRAM)}:{os.environ['PATH']}"
+    subprocess.run(restore, shell=True, check=True, env=os.environ | {"PATH": path})
+    return shlex.split(start)[:-1]
 
 
 def files_in(directory):
@@ -54,24 +68,55 @@ def copy(root, names, *flags):
         return [one.finish() for one in started]
 
 
-def test_a_start_replaces_only_the_files_of_the_first_machine(tmp_path):
-    files = {"a": "new", "b/c": 5_000_000 * "c", "empty": ""}
+def refuse(root, names):
+    """Expect a conflict, which no restart repeats. Return the commands for the two choices."""
+    with machines(root, names, ["--share=out", "--max-restarts=3"], print_version) as started:
+        outputs = [machine.finish(1) for machine in started]
+    for output in outputs:
+        assert output.count("the job has not started") == 1, output
+        assert not re.search("resumed from|restarting|Traceback", output), output
+        assert printed_commands(output) == printed_commands(outputs[0])
+    return printed_commands(outputs[0])
+
+
+def test_a_start_moves_older_files_aside_and_keeps_the_machines_own(tmp_path):
+    files = {"a": "new", "b/c": 5_000_000 * "c", "empty": "", "train.jsonl": "1"}
+    older = {"a": "old", "train.jsonl": "1, and more"}
     create(tmp_path / "a/out", files)
-    create(tmp_path / "b/out", {"a": "old", "own": "1"})
+    create(tmp_path / "b/out", older | {"own": "1"}, age_s=100)
     first, second, _ = copy(tmp_path, "abc", "--share=out", "--share=missing")
     assert files_in(tmp_path / "b/out") == files | {"own": "1"}
+    assert files_in(tmp_path / "b/.tacit-old1/out") == older
     assert files_in(tmp_path / "c/out") == files
     assert len({(tmp_path / name / "out/a").stat().st_mtime_ns for name in "abc"}) == 1
     assert "missing does not exist" in first
     assert re.search(r"copying out, missing \[#+\] 5.0/5.0 MB", second)
     assert "copying" not in copy(tmp_path, "ab", "--share=out")[1]
+    run_printed(*printed_commands(second))
+    assert files_in(tmp_path / "b/out") == files | older | {"own": "1"}
+
+
+@pytest.mark.parametrize("keeps_first", [False, True])
+def test_a_newer_file_stops_the_start_until_the_user_chooses(tmp_path, keeps_first):
+    copy(tmp_path, "ab", "--share=out")  # an earlier job does not excuse the file
+    for name, version in ("a", 1), ("b", 2):
+        time.sleep(0.05)
+        with contextlib.chdir(tmp_path / name):
+            save(version, 10)
+    take_over, keep = refuse(tmp_path, "ab")
+    assert version_in(tmp_path / "b") == 2
+    flags = run_printed(keep if keeps_first else take_over) or ["--share=out"]
+    with machines(tmp_path, "ab" if keeps_first else "ba", flags, print_version) as started:
+        for machine in started:
+            assert f"resumed from {1 if keeps_first else 2}" in machine.finish()
+    assert version_in(tmp_path / ("b" if keeps_first else "a") / ".tacit-old1") == 1 + keeps_first
 
 
 @pytest.mark.parametrize("path", ["out", "out/latest"])
 def test_a_start_copies_links_to_directories(tmp_path, path):
-    create(tmp_path, {f"{name}/weights": name for name in ("a/out/2", "a/outside", "b/out/1")})
+    create(tmp_path, {f"{name}/weights": name for name in ("b/out/1", "a/out/2", "a/outside")})
     links = {"a/out/best": tmp_path / "a/out/2", "a/out/data": "../outside", "a/outside/cycle": "."}
-    for link, target in (links | {"a/out/latest": "2", "b/out/latest": "1"}).items():
+    for link, target in ({"b/out/latest": "1", "a/out/latest": "2"} | links).items():
         (tmp_path / link).symlink_to(target)
     copy(tmp_path, "ab", f"--share={path}")
     out = tmp_path / "b/out"
@@ -124,18 +169,21 @@ def mirrored_version(directory, *flags):
     return version_in(copy)
 
 
+def print_version():
+    version = version_in(pathlib.Path())
+    print(f"resumed from {version} with {dist.get_world_size()} ranks", flush=True)
+
+
 def steps():
     """Train until rank 0 finds the file `stop`, and append to a log in the shared directory."""
-    print(
-        f"resumed from {version_in(pathlib.Path())} with {dist.get_world_size()} ranks", flush=True
-    )
+    print_version()
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
     os.makedirs("out", exist_ok=True)
     with open("out/train.log", "a") as log:
         for step in itertools.count():
             train(model, optimizer, [step])
-            print(step, file=log, flush=True)
+            print(rank(), step, file=log, flush=True)
             stops = [os.path.exists("stop")]
             dist.broadcast_object_list(stops)
             if stops[0]:
@@ -173,12 +221,61 @@ def test_a_machine_becomes_the_first_with_the_printed_command(tmp_path):
         shutil.rmtree(first.directory)
         command = re.search("start a new job here:\n(.*)", second.finish(1))[1]
         third.finish(1)
-    restore, start = (shlex.split(part) for part in command.split("&&"))
     assert "--method 'local(period=2)' --min-nodes 2 --nnodes 2 --share out" in command
-    subprocess.run([job.PROGRAM, *restore[1:]], cwd=tmp_path / "b", check=True)
+    flags = run_printed(command)
     (tmp_path / "b/stop").touch()
-    with machines(tmp_path, "bc", start[2:-1], save_on_request) as started:
+    with machines(tmp_path, "bc", flags, save_on_request) as started:
         assert all("resumed from 2 with 2 ranks" in one.finish() for one in started)
+
+
+@pytest.mark.parametrize("lost", ["a", "a/out"])
+@pytest.mark.parametrize("keeps_first", [False, True])
+def test_a_lost_checkpoint_stops_the_start_until_the_user_chooses(tmp_path, lost, keeps_first):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+    shutil.rmtree(tmp_path / lost)
+    create(tmp_path / "a/out", {"config.json": "newer, but not a save"})
+    restore, keep = refuse(tmp_path, "ab")
+    takeover_flags = run_printed(keep if keeps_first else restore)
+    names = "ba" if takeover_flags else "ab"
+    with machines(tmp_path, names, takeover_flags or ["--share=out"], print_version) as started:
+        for machine in started:
+            assert f"resumed from {None if keeps_first else 1}" in machine.finish()
+    if keeps_first and lost == "a":
+        assert mirrored_version(tmp_path / "b", "--previous") == 1
+
+
+def test_a_replacement_with_another_runs_checkpoint_does_not_mirror_over_it(tmp_path):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 9, second)
+    with machines(tmp_path, "cd", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+        with launch.start(tmp_path / "b", [f"--join={first.invitation()}"], do_nothing) as new:
+            assert "from which the running job does not descend" in new.finish(2)
+        (first.directory / "stop").touch()
+        first.finish()
+    assert mirrored_version(tmp_path / "b") == 9
+
+
+def save_on_each_machine():
+    """Save a copy that differs from the first machine's, and is newer."""
+    version = version_in(pathlib.Path()) or 0
+    for _ in steps():
+        time.sleep(0.1 * rank())
+        save(version + 1, 100_000 + rank())
+        dist.barrier()
+        if version == 0:
+            os._exit(1)
+        return
+
+
+def test_a_restart_needs_no_intervention_if_each_machine_saves_and_logs(tmp_path):
+    for versions in ["None", "1"], ["2"]:
+        flags = ["--share=out", "--max-restarts=1"]
+        with machines(tmp_path, "ab", flags, save_on_each_machine) as started:
+            for machine in started:
+                assert re.findall(r"resumed from (\w+)", machine.finish()) == versions
+    assert [version_in(tmp_path / f"b/.tacit-old{number}") for number in (1, 2)] == [1, 2]
 
 
 def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tmp_path):
@@ -210,38 +307,47 @@ def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tm
 
 
 def resume_from_the_newest():
-    """Like the Hugging Face Trainer, save to a new directory each time."""
+    """Like the Hugging Face Trainer, save to a new directory each time, with a file per rank."""
     saves = sorted(pathlib.Path().glob("out/save-*"))
     if saves:
         assert version_in(saves[-1]), "cannot load the checkpoint"
+        assert (saves[-1] / f"rank-{rank()}").exists()
         print(f"loaded {saves[-1].name}", flush=True)
     for _ in steps():
-        if not saves and rank() == 0:
+        if not saves:
             saves = [pathlib.Path("out/save-1")]
-            saves[0].mkdir()
+            create(saves[0], {f"rank-{rank()}": "random state"})
+            dist.barrier()
             with contextlib.chdir(saves[0]):
-                save(1, 100_000)
+                if rank() == 0:
+                    save(1, 100_000)
         if os.path.exists("crash"):
             os.remove("crash")
             os._exit(1)
 
 
 @pytest.mark.parametrize("is_complete", [False, True])
-def test_a_restart_drops_the_last_save_only_if_the_script_cannot_use_it(tmp_path, is_complete):
+def test_a_restart_keeps_the_last_save_and_prints_how_to_return(tmp_path, is_complete):
+    later = {f"save-2/out/{part}": f"2 {part} x" + is_complete * " end" for part in PARTS}
     flags = ["--share=out", "--max-restarts=2"]
-    with machines(tmp_path, "ab", flags, resume_from_the_newest) as (first, second):
-        job.wait_until(lambda: list(second.directory.glob(".tacit-mirror/*/latest")))
-        later = {f"save-2/out/{part}": f"2 {part} x" + is_complete * " end" for part in PARTS}
-        create(first.directory / "out", later)
-        (first.directory / "crash").touch()
-        expected = f"save-{1 + is_complete}"
-        for one in first, second:
-            one.wait_for(f"loaded {expected}")
-        (first.directory / "stop").touch()
-        for one in first, second:
-            assert re.findall(r"loaded (\S+)", one.finish()) == [expected]
-            place = one.directory / ("out" if is_complete else "out/.tacit-old1")
-            assert later.items() <= files_in(place).items()
+    with machines(tmp_path, "ab", flags, resume_from_the_newest) as started:
+        job.wait_until(lambda: list(tmp_path.glob("b/.tacit-mirror/*/latest")))
+        create(tmp_path / "b/out", {"save-2/rank-1": ""})
+        create(tmp_path / "a/out", later | {"save-2/rank-0": ""})
+        (tmp_path / "a/crash").touch()
+        started[0].wait_for("have changed since the complete checkpoint")
+        (tmp_path / "a/stop").touch()
+        outputs = [machine.finish(0 if is_complete else 1) for machine in started]
+    for name in "ab":
+        assert later.items() <= files_in(tmp_path / name / "out").items()
+    if not is_complete:
+        for output in outputs:
+            commands = [line for line in printed_commands(output) if "--from" not in line]
+            run_printed(commands[-1])
+        with machines(tmp_path, "ab", flags, resume_from_the_newest) as started:
+            outputs = [machine.finish() for machine in started]
+    for output in outputs:
+        assert re.findall(r"loaded (\S+)", output) == [f"save-{1 + is_complete}"]
 
 
 @pytest.mark.full
@@ -261,6 +367,13 @@ def test_under_torchrun_a_machine_says_how_to_use_its_mirror(tmp_path):
         request_save(first, 1, second)
         first.kill()
         assert "run `tacit restore out` here" in second.finish(1)
+    shutil.rmtree(tmp_path / "a")
+    with (
+        launch.Machine(tmp_path / "a", *torchrun, "--node-rank=0", *words, **variables) as first,
+        launch.Machine(tmp_path / "b", *torchrun, "--node-rank=1", *words, **variables) as second,
+    ):
+        for machine in first, second:
+            assert "tacit restore out --keep" in machine.finish(1)
 
 
 def save_in_the_background():
@@ -329,12 +442,18 @@ def test_a_full_disk_keeps_its_checkpoint_and_does_not_stop_training(tmp_path):
     launch.run_on_hosts(fill_the_disk, tmp_path, "-n1")
 
 
-def test_a_start_keeps_an_open_log_and_warns_of_an_unused_mirror(tmp_path):
-    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
-        request_save(first, 1, second)
-    for part in PARTS:
-        (tmp_path / "a/out" / part).unlink()
-    with (tmp_path / "b/out/train.log").open("w") as log:
+def test_a_start_keeps_an_open_log(tmp_path):
+    create(tmp_path, {"a/out/output.txt": "first", "b/out/output.txt": ""})
+    with (tmp_path / "b/out/output.txt").open("w") as log:
         print("own", file=log, flush=True)
-        assert "but this one's mirror has that of" in copy(tmp_path, "ab", "--share=out")[1]
-    assert (tmp_path / "b/out/train.log").read_text() == "own\n"
+        assert "a process is writing to it" in copy(tmp_path, "ab", "--share=out")[1]
+    assert (tmp_path / "b/out/output.txt").read_text() == "own\n"
+
+
+def test_a_start_refuses_the_mirror_of_another_user(tmp_path):
+    copy(tmp_path, "ab", "--share=out")
+    (mirror,) = tmp_path.glob("b/.tacit-mirror/*")
+    assert mirror.stat().st_mode & 0o777 == 0o700
+    mirror.symlink_to(mirror.rename(tmp_path / "planted"))
+    with machines(tmp_path, "ab", ["--share=out"], do_nothing) as (_, second):
+        assert "is a link, or belongs to another user" in second.finish(1)

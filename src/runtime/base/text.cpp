@@ -32,6 +32,11 @@ std::string shell_quote(const std::string& word) {
   return result + "'";
 }
 
+std::string shell_words(std::vector<std::string> words) {
+  for (std::string& word : words) word = shell_quote(word);
+  return fmt::format("{}", fmt::join(words, " "));
+}
+
 HostPort parse_host_port(const std::string& context, const std::string& text, int min_port) {
   const std::size_t colon = text.rfind(':');
   const bool has_port =

@@ -6,6 +6,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 namespace tacit {
 
@@ -24,6 +25,8 @@ std::string_view take_word(std::string_view& line);
 
 // Quotes a word for a POSIX shell if necessary.
 std::string shell_quote(const std::string& word);
+// Joins words into a command line for such a shell.
+std::string shell_words(std::vector<std::string> words);
 
 struct HostPort {
   std::string host;

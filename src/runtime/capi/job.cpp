@@ -229,8 +229,9 @@ int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_w
 
 int tacit_job_check(tacit_job* job, double timeout_s) {
   return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] {
-    for (const std::string& notice : job->gateway ? job->gateway->poll().notices : std::vector<std::string>())
-      fmt::print(stderr, "tacit: {}\n", notice);
+    const auto gateway = job->gateway ? job->gateway->poll() : tacit::tcp::Gateway::State();
+    for (const std::string& notice : gateway.notices) fmt::print(stderr, "tacit: {}\n", notice);
+    if (gateway.has_conflict) tacit::fail<tacit::ErrorKind::peer_lost>("{}", gateway.stop.value_or(""));
     job->member->check(timeout_s);
     return static_cast<int>(job->member->latest_generation().number);
   });

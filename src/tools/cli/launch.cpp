@@ -10,6 +10,7 @@
 #include <filesystem>
 
 #include "backends/interface.h"
+#include "backends/tcp/share/share_settings.h"
 #include "base/error.h"
 #include "base/system.h"
 #include "base/text.h"
@@ -37,11 +38,6 @@ struct LaunchFlags {
 std::vector<std::string>& launched_words() {
   static std::vector<std::string> words;
   return words;
-}
-
-std::string shell_words(std::vector<std::string> words) {
-  for (std::string& word : words) word = shell_quote(word);
-  return fmt::format("{}", fmt::join(words, " "));
 }
 
 bool is_on_path(const std::string& name) {
@@ -207,19 +203,14 @@ std::string launched_command(const LaunchFlags& flags) {
   return flags.is_module ? "-m " + words : words;
 }
 
-// Returns how to continue from this machine's mirror.
-std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options,
-                          const launch::Settings& settings) {
-  const std::string mirror = process_environment()("TACIT_MIRROR").value_or("");
-  const std::string program =
-      mirror.empty() ? "tacit" : fmt::format("TACIT_MIRROR={} tacit", shell_quote(mirror));
-  const std::string restore = fmt::format("{} restore {}", program, shell_words(options.share));
-  if (settings.is_first) return "If a save has been interrupted, return to it with:\n  " + restore;
-  --options.machines;
-  options.min_machines = std::min(options.min_machines, options.machines);
-  std::vector<std::string> words = {"--nproc-per-node", std::to_string(settings.ranks)};
-  if (settings.first.port != tcp::default_gateway_port)
-    words.insert(words.end(), {"--master-port", std::to_string(settings.first.port)});
+std::string ranks_per_machine(const LaunchFlags& flags, const tcp::JobOptions& options) {
+  return (flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine;
+}
+
+// Returns the command that starts a job with this machine as the first.
+std::string first_machine_command(const LaunchFlags& flags, const tcp::JobOptions& options, int port) {
+  std::vector<std::string> words = {"--nproc-per-node", ranks_per_machine(flags, options)};
+  if (port != tcp::default_gateway_port) words.insert(words.end(), {"--master-port", std::to_string(port)});
   const auto defaults = tcp::JobOptions().flags();
   for (const auto& [flag, values] : options.flags()) {
     if (values == defaults.at(flag) && flag != "--nnodes") continue;
@@ -227,8 +218,20 @@ std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options,
   }
   if (flags.has("--log-dir")) words.insert(words.end(), {"--log-dir", flags.settings.log_directory});
   if (flags.has("--state-location")) words.insert(words.end(), {"--state-location", flags.state_location});
-  return fmt::format("If the first machine is lost, start a new job here:\n  {} && {} launch {} {}", restore,
-                     program, shell_words(words), launched_command(flags));
+  return fmt::format("{} launch {} {}", tcp::ShareSettings(options.share).program, shell_words(words),
+                     launched_command(flags));
+}
+
+// Returns how to continue from this machine's mirror.
+std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options,
+                          const launch::Settings& settings) {
+  const std::string restore = tcp::ShareSettings(options.share).restore_command();
+  if (settings.is_first)
+    return "If a save has been interrupted, run this on each machine to return to it:\n  " + restore;
+  --options.machines;
+  options.min_machines = std::min(options.min_machines, options.machines);
+  return fmt::format("If the first machine is lost, start a new job here:\n  {} && {}", restore,
+                     first_machine_command(flags, options, settings.first.port));
 }
 
 // Prints a command without the secret in its arguments, which all local users could read.
@@ -257,7 +260,10 @@ int launch_job(const LaunchFlags& flags) {
   launch::Settings settings = flags.settings;
   settings.command = rank_command(flags);
   settings.is_script = !flags.is_native;
-  const tcp::GatewaySettings place = gateway_settings(flags);
+  tcp::GatewaySettings place = gateway_settings(flags);
+  place.launch_command = [&flags, port = place.invitation.port](const tcp::JobOptions& options) {
+    return first_machine_command(flags, options, port);
+  };
   if (place.options && settings.is_script) check_script_options(*place.options);
   const std::unique_ptr<tcp::Gateway> gateway = tcp::make_gateway(place);
   if (place.options) print_invitation(flags, place);
@@ -269,7 +275,7 @@ int launch_job(const LaunchFlags& flags) {
     fail(
         "launch: --respawn has no effect, because any failure stops this job; set --min-ranks, or use "
         "--max-restarts");
-  settings.ranks = count_ranks((flags.has("--nproc-per-node") ? flags.options : options).ranks_per_machine);
+  settings.ranks = count_ranks(ranks_per_machine(flags, options));
   settings.first = place.invitation;
   settings.is_first = place.options.has_value();
   settings.recovery_hint = recovery_hint(flags, options, settings);

@@ -62,7 +62,9 @@ class Launcher {
   // Another machine calls this after any failure, because it may notice the loss of the first only minutes
   // later.
   void offer_recovery() {
-    const std::string checkpoint = gateway_.poll().checkpoint;
+    const tcp::Gateway::State state = poll_gateway();
+    const std::string& checkpoint = state.checkpoint;
+    if (state.has_conflict) return;  // its message has the commands
     if (checkpoint.empty() || std::exchange(offered_checkpoint_, checkpoint) == checkpoint) return;
     output_.log(fmt::format("the mirror has the checkpoint of {}. {}", checkpoint, settings_.recovery_hint));
   }
@@ -104,7 +106,8 @@ class Launcher {
       if (!state.failure.empty()) remote_failure_s = std::min(remote_failure_s, now_s);
       if (now_s >= remote_failure_s + (state.have_ranks_joined ? saving_s : 0))
         ranks.fail({1, state.failure});
-      if (!is_elastic && !state.stop.value_or("").empty()) ranks.fail({1, *state.stop});
+      if (!is_elastic && !state.stop.value_or("").empty())
+        ranks.fail({.code = 1, .description = *state.stop, .is_permanent = state.has_conflict});
       if (const auto failure = ranks.failure()) gateway_.report_end(failure->description);
     }
   }

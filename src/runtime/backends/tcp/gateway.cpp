@@ -63,6 +63,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
 
   void apply(int ranks, int restarts) override {
     loop_.run([&] {
+      if (share_client_) share_client_->end_start();
       self_.ranks = ranks;
       self_.restarts = restarts;
       is_applying_ = true;
@@ -83,6 +84,9 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   // A machine disconnects when it learns of the stop.
   void stop(const std::string& reason) override {
     constexpr double delivery_s = 3;
+    loop_.run([this] {
+      if (share_client_) share_client_->end_start();
+    });
     if (!settings_.options) return;
     loop_.run([&] { registrar_->stop(reason); });
     sleep_until(delivery_s, [this] {
@@ -94,7 +98,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
 
   void drain(double seconds) override {
     loop_.run([this] {
-      share_client_.reset();
+      if (share_client_) share_client_->stop();
       share_server_.reset();
     });
     sleep_until(seconds, [this] { return router_.is_idle(); });
@@ -207,7 +211,9 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
         if (state_.roster) state_.failure = message.text;
         return;
       case Kind::restart: state_.is_restart_planned = true; return;
+      case Kind::conflict:
       case Kind::stop:
+        state_.has_conflict = message.kind == Kind::conflict;
         state_.stop = message.text;
         if (!registrar_) loop_.post([this] { channel_.reset(); });
         return;
@@ -223,13 +229,23 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     if (is_known) return;
     share_client_.reset();
     if (options.share.empty() || options.machines == 1) return;
-    const auto notify = [this](const std::string& text) { loop_.post([this, text] { notify_once(text); }); };
+    ShareSettings share(options.share);
+    if (settings_.launch_command) share.launch_command = settings_.launch_command(options);
+    const ShareCallbacks callbacks{
+        .notify = [this](const std::string& text) { loop_.post([this, text] { notify_once(text); }); },
+        .on_conflict = [this](const std::string& text) { loop_.post([this, text] { on_conflict(text); }); }};
     if (registrar_) {
-      share_server_.emplace(options.share, notify);
+      share_server_.emplace(share, callbacks);
     } else {
       share_client_.emplace(
-          options.share, [this] { return connect_to_share_server(); }, notify);
+          share, [this] { return connect_to_share_server(); }, callbacks);
     }
+  }
+
+  // A machine that waits to replace a lost one stops alone.
+  void on_conflict(const std::string& text) {
+    const LauncherMessage message{LauncherMessage::Kind::conflict, text};
+    state_.roster&& is_connected() ? send(message) : on_message(message);
   }
 
   [[nodiscard]] std::string checkpoint() const {
@@ -253,7 +269,6 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     if (roster.own < 0 || roster.own >= std::ssize(roster.machines)) fail("the roster lacks this machine");
     is_applying_ = false;
     if (!state_.roster && share_client_) share_client_->begin_start();
-    if (!state_.roster && share_server_) share_server_->begin_start();
     if (!state_.roster) state_.roster = roster;
     router_.set_roster(roster);
   }

@@ -19,6 +19,8 @@ struct GatewaySettings {
   int position = -1;                  // see Machine
   std::string address = {};           // at which other machines reach this one; default: as the first sees it
   int port = 0;                       // default: the invitation's, or a free one if that is in use
+  // Returns the command that would start a job with this machine as the first, if there is such a command.
+  std::function<std::string(const JobOptions&)> launch_command = {};
 };
 
 // Runs in the launcher, or under another launcher in each machine's first rank. Thread-safe.
@@ -31,10 +33,11 @@ class Gateway {
     std::optional<std::string> stop;    // no further start follows; the reason is empty after a success
     std::vector<std::string> notices;   // for the user, since the last call
     std::string summary;                // of the training, unless a rank has printed it
-    std::string checkpoint;             // the time of this job's latest one in the mirror, if any
-    bool is_invited = false;            // connected to another machine's registrar
-    bool have_ranks_joined = false;     // a Job, through which they learn of that failure themselves
-    bool is_restart_planned = false;    // so the ranks' exits are no sign of a failure
+    std::string checkpoint;             // the time of the latest one in the mirror, if any
+    bool has_conflict = false;        // of the shared files, which `stop` explains; the script has not begun
+    bool is_invited = false;          // connected to another machine's registrar
+    bool have_ranks_joined = false;   // a Job, through which they learn of that failure themselves
+    bool is_restart_planned = false;  // so the ranks' exits are no sign of a failure
     bool has_running_machines = false;  // on the first machine, whether others may still need it
   };
 
@@ -45,7 +48,8 @@ class Gateway {
   virtual void apply(int ranks, int restarts) = 0;
   // Reports that this machine's ranks have exited, or that one has failed.
   virtual void report_end(const std::string& failure) = 0;
-  // On the first machine, tells the others that no further start follows, and waits briefly until they know.
+  // Ends this machine's last start. On the first machine, also tells the others that no further start
+  // follows, and waits briefly until they know.
   virtual void stop(const std::string& reason) = 0;
   // Stops mirroring, and waits until no connection passes through this gateway, for at most `seconds`.
   virtual void drain(double seconds) = 0;

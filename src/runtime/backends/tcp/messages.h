@@ -123,15 +123,16 @@ struct JoinResponse {
 // Between a machine's Gateway and the Registrar.
 struct LauncherMessage {
   enum class Kind : std::uint8_t {
-    apply,    // from a machine: `text` is its Machine
-    end,      // from a machine: its ranks have exited; `text` is the failure, if any
-    call,     // passed on: machine `to` must connect to machine `from` and present the `ticket`
-    options,  // to a machine: `text` is the JobOptions
-    roster,   // to a machine: `text` is the Roster
-    failed,   // to a machine: `text` is the failure of another one, which ends this start
-    notice,   // to a machine: `text` is for its user
-    stop,     // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
-    restart,  // to a machine: its ranks are about to exit, so that replacements can join the next start
+    apply,     // from a machine: `text` is its Machine
+    end,       // from a machine: its ranks have exited; `text` is the failure, if any
+    call,      // passed on: machine `to` must connect to machine `from` and present the `ticket`
+    options,   // to a machine: `text` is the JobOptions
+    roster,    // to a machine: `text` is the Roster
+    failed,    // to a machine: `text` is the failure of another one, which ends this start
+    notice,    // to a machine: `text` is for its user
+    stop,      // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
+    restart,   // to a machine: its ranks are about to exit, so that replacements can join the next start
+    conflict,  // passed on to all: the machines' shared files forbid any start; `text` has the user's choices
   };
 
   Kind kind = Kind::notice;
@@ -168,7 +169,7 @@ inline constexpr std::tuple max_values{true,
                                        static_cast<Channel>(channels - 1),
                                        RoundKind::finish,
                                        ErrorKind::other,
-                                       LauncherMessage::Kind::restart};
+                                       LauncherMessage::Kind::conflict};
 
 template <class T>
 void write(std::string& out, T& value) {

@@ -26,9 +26,13 @@ void Registrar::accept(std::unique_ptr<Stream> stream, const std::string& addres
 }
 
 void Registrar::stop(const std::string& reason) {
+  send_stop({LauncherMessage::Kind::stop, reason});
+}
+
+void Registrar::send_stop(const LauncherMessage& message) {
   if (stop_reason_) return;
-  stop_reason_ = reason;
-  for (Client& client : clients_) send(client, {LauncherMessage::Kind::stop, reason});
+  stop_reason_ = message.text;
+  for (Client& client : clients_) send(client, message);
 }
 
 bool Registrar::can_replace(int lost_machines, const std::function<bool(std::uint64_t)>& is_prepared) const {
@@ -59,6 +63,7 @@ void Registrar::on_message(Client& client, const LauncherMessage& message) {
   if (message.kind == LauncherMessage::Kind::apply)
     return on_application(client, unpack<Machine>(message.text));
   if (message.kind == LauncherMessage::Kind::end) return on_end(client, message.text);
+  if (message.kind == LauncherMessage::Kind::conflict) return send_stop(message);
   if (message.kind != LauncherMessage::Kind::call)
     fail("it sent a message that is reserved for the registrar");
   for (Client& other : clients_) {

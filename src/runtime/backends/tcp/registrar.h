@@ -41,6 +41,7 @@ class Registrar {
   };
 
   static void send(Client& client, const LauncherMessage& message);
+  void send_stop(const LauncherMessage& message);
   void on_message(Client& client, const LauncherMessage& message);
   void on_application(Client& client, Machine machine);
   void on_end(Client& client, const std::string& failure);

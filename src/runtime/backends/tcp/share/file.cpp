@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 #include <linux/magic.h>
 #include <openssl/evp.h>
+#include <sys/stat.h>
 #include <sys/vfs.h>
 #include <unistd.h>
 
@@ -51,14 +52,28 @@ void File::write(std::string_view bytes) {
   }
 }
 
-void File::replace(const std::filesystem::path& target) {
+// A file system that cannot store the time leaves that of the write.
+void File::set_modified(std::int64_t time_ns) {
+  const timespec time{time_ns / ns_per_s, time_ns % ns_per_s};
+  futimens(descriptor_, std::array{time, time}.data());
+}
+
+void File::sync() {
   check(fsync(descriptor_) == 0, "write");
+}
+
+void File::replace(const std::filesystem::path& target) {
+  sync();
   check(rename(path_.c_str(), target.c_str()) == 0, "rename");
-  fsync(File(target.parent_path(), O_RDONLY).descriptor());  // not all file systems support this
+  sync_directory(target.parent_path());
 }
 
 void File::check(bool is_done, const char* action) const {
   if (!is_done) fail<ErrorKind::io>("cannot {} {}: {}", action, path_.string(), std::strerror(errno));
+}
+
+void sync_directory(const std::filesystem::path& directory) {
+  fsync(File(directory, O_RDONLY).descriptor());
 }
 
 Digester::Digester() : context_(EVP_MD_CTX_new(), EVP_MD_CTX_free) {
@@ -74,6 +89,10 @@ std::string Digester::finish() {
   std::array<unsigned char, 32> digest{};
   EVP_DigestFinal_ex(context_.get(), digest.data(), nullptr);
   return fmt::format("{:02x}", fmt::join(digest, ""));
+}
+
+bool is_digest(std::string_view text) {
+  return text.size() == 64 && text.find_first_not_of("0123456789abcdef") == std::string::npos;
 }
 
 std::string digest_of(const std::filesystem::path& path, std::uint64_t size, const std::stop_token& stop) {
@@ -98,6 +117,10 @@ bool has_writer(const std::filesystem::path& path) {
   fcntl(file, F_SETLEASE, F_UNLCK);
   close(file);
   return is_refused;
+}
+
+std::int64_t wall_clock_ns() {
+  return std::chrono::nanoseconds(std::chrono::system_clock::now().time_since_epoch()).count();
 }
 
 bool sleep_unless_stopped(double seconds, const std::stop_token& stop) {

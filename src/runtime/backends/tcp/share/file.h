@@ -13,6 +13,8 @@ struct evp_md_ctx_st;
 
 namespace tacit::tcp {
 
+inline constexpr std::int64_t ns_per_s = 1'000'000'000;
+
 // Receives consecutive pieces of a file.
 using ByteSink = std::function<void(std::string_view)>;
 
@@ -28,6 +30,9 @@ class File {
   // Passes on the bytes from `begin` to `end`, which must exist.
   void read(std::uint64_t begin, std::uint64_t end, const ByteSink& sink, const std::stop_token& stop) const;
   void write(std::string_view bytes);
+  void set_modified(std::int64_t time_ns);
+  // Flushes the content to the disk.
+  void sync();
   // Renames the file, so that even after a power loss `target` has either its old content or all of this one.
   void replace(const std::filesystem::path& target);
 
@@ -37,6 +42,9 @@ class File {
   const std::filesystem::path path_;
   const int descriptor_;
 };
+
+// Flushes a directory's entries to the disk, if its file system supports that.
+void sync_directory(const std::filesystem::path& directory);
 
 // Computes a SHA-256 digest.
 class Digester {
@@ -50,11 +58,17 @@ class Digester {
   std::unique_ptr<evp_md_ctx_st, void (*)(evp_md_ctx_st*)> context_;
 };
 
+// Returns whether the text has the form of such a digest.
+bool is_digest(std::string_view text);
+
 // Returns the digest of a file's first bytes.
 std::string digest_of(const std::filesystem::path& path, std::uint64_t size, const std::stop_token& stop);
 
 // Returns whether a process has the file open for writing, or false if the file system cannot tell.
 bool has_writer(const std::filesystem::path& path);
+
+// Returns the time since the epoch, as a modification time states it.
+std::int64_t wall_clock_ns();
 
 // Sleeps, and returns false at once if a stop is requested.
 bool sleep_unless_stopped(double seconds, const std::stop_token& stop);

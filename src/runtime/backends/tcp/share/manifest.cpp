@@ -1,12 +1,13 @@
 #include "backends/tcp/share/manifest.h"
 
+#include <fcntl.h>
 #include <fnmatch.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <array>
 #include <ctime>
-#include <set>
 
 #include "backends/tcp/messages.h"
 #include "backends/tcp/share/file.h"
@@ -25,6 +26,10 @@ bool is_plain_name(const std::string& name) {
   return path.is_relative() && name.find('\0') == std::string::npos && std::ranges::none_of(path, is_special);
 }
 
+std::int64_t mtime_ns(const struct stat& status) {
+  return status.st_mtim.tv_sec * ns_per_s + status.st_mtim.tv_nsec;
+}
+
 // Lists one root. The script may change it meanwhile, so entries that have vanished are skipped.
 class Scanner {
  public:
@@ -38,7 +43,7 @@ class Scanner {
     files_.push_back({.root = root_,
                       .name = name,
                       .size = static_cast<std::uint64_t>(status.st_size),
-                      .modified_ns = status.st_mtim.tv_sec * 1'000'000'000 + status.st_mtim.tv_nsec,
+                      .modified_ns = mtime_ns(status),
                       .mode = status.st_mode & 0777});
   }
 
@@ -52,7 +57,9 @@ class Scanner {
         files_.push_back({root_, "", "."});
     } else if (fs::is_symlink(path, error)) {
       const std::string link = target.lexically_relative(parents_.front());
-      if (link == "." || is_plain_name(link)) return files_.push_back({root_, name, link});
+      struct stat status {};
+      if ((link == "." || is_plain_name(link)) && lstat(path.c_str(), &status) == 0)
+        return files_.push_back({.root = root_, .name = name, .link = link, .modified_ns = mtime_ns(status)});
     }
     if (std::ranges::count(parents_, target) > 0) return;
     parents_.push_back(target);
@@ -101,16 +108,40 @@ Manifest scan(const Roots& roots) {
   return files;
 }
 
+std::optional<Entry> read_status(const Entry& entry, const Roots& roots) {
+  const fs::path path = entry.path(roots);
+  // NFS may cache a file's status for a minute, unless the file is opened.
+  if (const int file = open(path.c_str(), O_RDONLY | O_NONBLOCK | O_CLOEXEC); file >= 0) close(file);
+  struct stat status {};
+  const bool is_file = stat(path.c_str(), &status) == 0 && S_ISREG(status.st_mode);
+  if (!is_file && (lstat(path.c_str(), &status) != 0 || !S_ISLNK(status.st_mode))) return std::nullopt;
+  Entry current = entry;
+  current.size = is_file ? static_cast<std::uint64_t>(status.st_size) : 0;
+  current.modified_ns = mtime_ns(status);
+  return current;
+}
+
+bool has_same_status(const Entry& first, const Entry& second) {
+  return first.size == second.size && first.modified_ns == second.modified_ns;
+}
+
 Manifest without_logs(Manifest files) {
   std::erase_if(files, std::mem_fn(&Entry::is_log));
   return files;
 }
 
-Manifest missing_from(const Manifest& files, Manifest entries) {
-  std::set<std::pair<std::uint32_t, std::string_view>> paths;
-  for (const Entry& file : files) paths.emplace(file.root, file.name);
-  std::erase_if(entries, [&](const Entry& entry) { return paths.contains({entry.root, entry.name}); });
-  return entries;
+const Entry* find_path(const Manifest& files, const Entry& wanted) {
+  const auto path_of = [](const Entry& entry) { return std::tie(entry.root, entry.name); };
+  const auto found = std::ranges::lower_bound(files, path_of(wanted), {}, path_of);
+  return found != files.end() && path_of(*found) == path_of(wanted) ? &*found : nullptr;
+}
+
+std::set<std::string> contents_of(const Manifest& files) {
+  std::set<std::string> digests;
+  for (const Entry& file : files) {
+    if (!file.digest.empty()) digests.insert(file.digest);
+  }
+  return digests;
 }
 
 void reuse_digests(Manifest& files, const Manifest& known) {
@@ -124,12 +155,11 @@ void reuse_digests(Manifest& files, const Manifest& known) {
 }
 
 void validate(const Manifest& files, const Roots& roots) {
+  if (!std::ranges::is_sorted(files)) fail("the list of shared files is not sorted");
   for (const Entry& entry : files) {
-    const bool has_digest =
-        entry.digest.size() == 64 && entry.digest.find_first_not_of("0123456789abcdef") == std::string::npos;
     const bool has_target = entry.link == "." || is_plain_name(entry.link);
     const bool has_place = entry.root < roots.size() && is_plain_name(entry.name);
-    if (!has_place || !(entry.is_file() ? has_digest : has_target) || entry.mode > 0777)
+    if (!has_place || !(entry.is_file() ? is_digest(entry.digest) : has_target) || entry.mode > 0777)
       fail("the list of shared files has an invalid entry '{}'", entry.name);
   }
 }
@@ -146,9 +176,14 @@ std::uint64_t size_of(const Manifest& files) {
   return size;
 }
 
-std::string time_of(const Manifest& files) {
-  std::time_t seconds = 0;
-  for (const Entry& file : without_logs(files)) seconds = std::max(seconds, file.modified_ns / 1'000'000'000);
+std::int64_t modified_ns(const Manifest& files) {
+  std::int64_t latest_ns = 0;
+  for (const Entry& file : without_logs(files)) latest_ns = std::max(latest_ns, file.modified_ns);
+  return latest_ns;
+}
+
+std::string format_time(std::int64_t time_ns) {
+  const std::time_t seconds = time_ns / ns_per_s;
   std::tm local{};
   localtime_r(&seconds, &local);
   std::array<char, 32> text{};

@@ -3,6 +3,8 @@
 
 #include <cstdint>
 #include <filesystem>
+#include <optional>
+#include <set>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -24,6 +26,7 @@ struct Entry {
   std::string digest = {};  // empty until the file has been read
 
   [[nodiscard]] bool is_file() const { return link.empty(); }
+  [[nodiscard]] bool is_root_link() const { return !is_file() && name.empty(); }
   // Returns whether scripts append to such a file throughout training, so that it never seems complete.
   [[nodiscard]] bool is_log() const;
   [[nodiscard]] std::filesystem::path path(const Roots& roots) const;
@@ -42,15 +45,25 @@ Roots make_roots(const std::vector<std::string>& paths);
 // Lists the files without their digests. Follows all links that are not entries.
 Manifest scan(const Roots& roots);
 
+// Returns `entry` with the size and time of what is at its path now, or nothing if that is neither a file
+// nor a link to a directory.
+std::optional<Entry> read_status(const Entry& entry, const Roots& roots);
+
+// Returns whether two entries have the same size and time.
+bool has_same_status(const Entry& first, const Entry& second);
+
 Manifest without_logs(Manifest files);
 
-// Returns those of the `entries` whose paths are not among the `files`.
-Manifest missing_from(const Manifest& files, Manifest entries);
+// Returns the entry with the same path as `wanted`, or null.
+const Entry* find_path(const Manifest& files, const Entry& wanted);
+
+// Returns the digests of the files.
+std::set<std::string> contents_of(const Manifest& files);
 
 // Copies the digests of the files that have not been modified since `known`.
 void reuse_digests(Manifest& files, const Manifest& known);
 
-// Throws Error if a peer's manifest has a name that leaves its root, or a malformed digest.
+// Throws Error if a peer's manifest is not sorted, or has a malformed digest or a name that leaves its root.
 void validate(const Manifest& files, const Roots& roots);
 
 // Returns a digest of the manifest itself.
@@ -58,7 +71,10 @@ std::string id_of(const Manifest& files);
 
 std::uint64_t size_of(const Manifest& files);
 
-// Returns the local time of the latest modification but that of a log, such as "2027-01-06 14:05:09".
-std::string time_of(const Manifest& files);
+// Returns the time of the latest modification, not counting logs.
+std::int64_t modified_ns(const Manifest& files);
+
+// Formats a modification time as local time, such as "2027-01-06 14:05:09".
+std::string format_time(std::int64_t time_ns);
 
 }  // namespace tacit::tcp

@@ -3,16 +3,26 @@
 
 #include <optional>
 
+#include "backends/tcp/share/checkpoint.h"
 #include "backends/tcp/share/file.h"
-#include "backends/tcp/share/manifest.h"
+#include "backends/tcp/share/share_settings.h"
 
 namespace tacit::tcp {
 
-// Returns the directory for these paths, within TACIT_MIRROR or else .tacit-mirror.
-std::filesystem::path mirror_directory(const std::vector<std::string>& paths);
+// What a machine remembers of its last start under another machine.
+struct Ledger {
+  std::uint64_t source = 0;  // the ID of that machine's mirror
+  std::uint64_t known_save =
+      0;                 // in this machine's mirror, which that start has found to be replaced or kept
+  Manifest copies = {};  // that tacit has written to the shared paths, with their times on this disk
 
-// A directory with one *object* for each content, named by its digest, and with a manifest for each
-// checkpoint. An object gets its name only once it is complete, and a manifest only once all its objects are.
+  auto fields() { return std::tie(source, known_save, copies); }
+  bool operator==(const Ledger&) const = default;
+};
+
+// A private directory with one *object* for each content, named by its digest, and with a record for each
+// checkpoint. An object gets its name only once it is complete, and a record only once all its objects are.
+// A mirror reads the shared paths, but never changes them.
 //
 // An instance locks the directory, which several machines may share. All functions throw Error, which never
 // damages the latest checkpoint.
@@ -22,8 +32,9 @@ class Mirror {
   // Passes on the bytes of a file from an offset.
   using Source = std::function<void(const Entry& file, std::uint64_t offset, const ByteSink& sink)>;
 
-  // Waits for the lock. `stop` interrupts that, and all copies.
-  Mirror(std::filesystem::path directory, Roots roots, std::stop_token stop = {});
+  // Creates the directory, or refuses one that is not this user's. Waits for the lock. `stop` interrupts
+  // that, and all copies.
+  explicit Mirror(const ShareSettings& settings, std::stop_token stop = {});
   ~Mirror();
 
   [[nodiscard]] static std::filesystem::path object(const std::filesystem::path& directory,
@@ -31,13 +42,22 @@ class Mirror {
     return directory / file.digest;
   }
   // Returns whether the constructor would have to wait.
-  [[nodiscard]] static bool is_locked(const std::filesystem::path& directory);
-  [[nodiscard]] std::optional<Manifest> manifest(Version version) const;
+  [[nodiscard]] static bool is_locked(const ShareSettings& settings);
+
+  // Returns the ID that identifies this machine's files from one job to the next.
+  [[nodiscard]] std::uint64_t id();
+  [[nodiscard]] std::optional<Checkpoint> checkpoint(Version version) const;
+  [[nodiscard]] Ledger ledger() const;
+  void set_ledger(const Ledger& ledger);
+  // Records that the user has chosen this machine's files for the next start.
+  void record_choice();
+  // Returns whether there is such a record, and deletes it.
+  bool take_choice();
 
   // Deletes the objects that belong neither to a checkpoint nor to `kept`.
   void collect(const Manifest& kept);
   // Ensures that there is room for the files, and for the script's next save. May drop the previous
-  // checkpoint for that.
+  // checkpoint for that, but never the only one.
   void reserve(const Manifest& files, const Manifest& kept);
   // Returns the bytes of the files that have no object yet.
   [[nodiscard]] std::uint64_t missing_bytes(const Manifest& files) const;
@@ -47,33 +67,29 @@ class Mirror {
   void import_identical(const Manifest& files);
   // Gives a file its object, unless it has one. Continues an interrupted copy, and verifies the result.
   void receive(const Entry& file, const Source& source);
-  // Makes the files the latest checkpoint. After a new save, the one that they replace becomes the previous.
-  void commit(const Manifest& files, bool is_new_save);
+  // Passes on the bytes of a file's object, and then verifies them.
+  void read(const Entry& file, const ByteSink& sink);
 
-  // Writes those entries to the roots that differ there. `fetch` must first give their files objects.
-  // Then deletes the files that earlier calls have written, if newer ones have taken their place.
-  void install(const Manifest& files, const std::function<void(const Manifest&)>& fetch);
-  // Verifies a checkpoint, makes it the latest, and replaces the roots with it. `on_moved` first receives
-  // the new places of their files.
-  void restore(const Manifest& files, const std::function<void(const std::filesystem::path&)>& on_moved);
+  // Makes a checkpoint the latest. If it has another save, the one that it replaces becomes the previous.
+  void commit(const Checkpoint& checkpoint);
+  // Makes the latest checkpoint the previous, after the user has chosen to continue without it.
+  void retire_latest();
 
  private:
   [[nodiscard]] std::filesystem::path path_of(Version version) const;
   [[nodiscard]] std::filesystem::path partial(const Entry& file) const;
   [[nodiscard]] std::uint64_t received_bytes(const Entry& file) const;
-  [[nodiscard]] bool is_installed(const Entry& entry, const Roots& roots) const;
-  void remove_superseded(const Manifest& files, const Manifest& written);
-  void write_manifest(const Manifest& files, const std::filesystem::path& path) const;
-  [[nodiscard]] std::optional<Manifest> read_manifest(const std::filesystem::path& path) const;
-  void write_file(const Entry& file, const Roots& roots);
-  void write_link(const std::filesystem::path& path, const std::filesystem::path& target) const;
-  [[nodiscard]] std::filesystem::path prepare_beside(const std::filesystem::path& path) const;
-  void verify_object(const Entry& file, const std::string& digest);
+  template <class Record>
+  [[nodiscard]] std::optional<Record> read_record(const std::filesystem::path& path) const;
+  void write_record(const std::filesystem::path& path, const std::string& bytes);
 
   const std::filesystem::path directory_;
   const Roots roots_;
   const std::stop_token stop_;
   const File lock_;
 };
+
+// Returns whether the roots have a file with the entry's content, or a link to the same directory.
+bool has_same_content(const Entry& entry, const Roots& roots, const std::stop_token& stop);
 
 }  // namespace tacit::tcp

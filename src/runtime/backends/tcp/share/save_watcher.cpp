@@ -10,7 +10,7 @@ bool SaveWatcher::observe(const Observation& now) {
     if (changed != now.files.end()) last_change_ = *changed;
     first_ = now;
   }
-  return !now.files.empty() && now.steps > first_.steps && now.time_s >= first_.time_s + settle_s;
+  return !now.files.empty() && now.steps > first_.steps && now.time_s >= first_.time_s + settle_s_;
 }
 
 }  // namespace tacit::tcp

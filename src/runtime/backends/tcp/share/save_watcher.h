@@ -8,8 +8,6 @@ namespace tacit::tcp {
 // Has no clock or thread, and reads no file.
 class SaveWatcher {
  public:
-  static constexpr double settle_s = 2;  // covers the gaps between the files of a save in the background
-
   struct Observation {
     Manifest files;  // without logs
     bool has_writer = false;
@@ -17,12 +15,16 @@ class SaveWatcher {
     double time_s = 0;
   };
 
+  // The files must not change for `settle_s`.
+  explicit SaveWatcher(double settle_s) : settle_s_(settle_s) {}
+
   // Returns whether the files are a complete checkpoint.
   bool observe(const Observation& now);
   // Returns the file that has changed last.
   [[nodiscard]] const Entry& last_change() const { return last_change_; }
 
  private:
+  const double settle_s_;
   Observation first_;  // since which nothing has changed
   Entry last_change_;
 };

@@ -3,16 +3,15 @@
 #include <fmt/format.h>
 
 #include "base/progress_bar.h"
+#include "base/system.h"
+#include "base/text.h"
 
 namespace tacit::tcp {
 
-ShareClient::ShareClient(const std::vector<std::string>& paths, std::function<int()> connect,
-                         std::function<void(const std::string&)> notify)
-    : names_(fmt::format("{}", fmt::join(paths, ", "))),
-      roots_(make_roots(paths)),
-      directory_(mirror_directory(paths)),
+ShareClient::ShareClient(ShareSettings settings, std::function<int()> connect, ShareCallbacks callbacks)
+    : settings_(std::move(settings)),
       connect_(std::move(connect)),
-      notify_(std::move(notify)),
+      callbacks_(std::move(callbacks)),
       worker_(std::bind_front(&ShareClient::run, this)) {}
 
 // An interrupted download of the same files continues where it was.
@@ -22,6 +21,12 @@ void ShareClient::begin_start() {
   state_.is_starting = true;
   state_.error.clear();
   worker_ = std::jthread(std::bind_front(&ShareClient::run, this));
+}
+
+void ShareClient::end_start() {
+  const std::lock_guard lock(mutex_);
+  if (period_) period_->end();
+  period_.reset();
 }
 
 ShareClient::State ShareClient::state() const {
@@ -34,8 +39,10 @@ void ShareClient::run(const std::stop_token& stop) {
   for (double pause_s = 0; sleep_unless_stopped(pause_s, stop);) {
     try {
       const ShareConnection server(connect_(), stop);
-      if (state().is_starting) copy_current_files(server, stop);
-      follow_checkpoints(server, stop);
+      if (state().is_starting && !copy_current_files(server, stop)) return;
+      while (mirror_checkpoint(server, stop) && sleep_unless_stopped(settings_.poll_s, stop)) {
+      }
+      return;
     } catch (const std::exception& error) {
       const auto* const known = dynamic_cast<const Error*>(&error);
       const bool is_transient =
@@ -44,70 +51,132 @@ void ShareClient::run(const std::stop_token& stop) {
       if (is_transient) continue;
       const std::lock_guard lock(mutex_);
       if (std::exchange(state_.is_starting, false)) {
-        state_.error = fmt::format("--share cannot copy {}: {}", names_, error.what());
+        state_.error = fmt::format("--share cannot copy {}: {}", settings_.names, error.what());
       } else {
-        notify_(fmt::format("the checkpoint is not mirrored: {}", error.what()));
+        callbacks_.notify(fmt::format("the checkpoint is not mirrored: {}", error.what()));
       }
     }
   }
 }
 
-void ShareClient::copy_current_files(const ShareConnection& server, const std::stop_token& stop) {
+bool ShareClient::copy_current_files(const ShareConnection& server, const std::stop_token& stop) {
+  const Manifest earlier = scan(settings_.roots);
   const Offer offer = request(server, {.kind = ShareRequest::current_files});
-  const Manifest& files = offer.files;
-  if (without_logs(files).empty()) warn_of_earlier_checkpoint(stop);
-  if (!files.empty()) {
-    Mirror mirror(directory_, roots_, stop);
-    const auto fetch = [&](const Manifest& needed) { download(server, mirror, needed, "copying " + names_); };
-    // On shared storage, the first machine has already moved the later files.
-    if (offer.is_rollback && !missing_from(files, without_logs(scan(roots_))).empty()) {
-      fetch(files);
-      mirror.restore(files, [this](const std::filesystem::path& place) {
-        notify_("the job returns to an earlier checkpoint; moved the later files to " + place.string());
-      });
-    } else {
-      mirror.install(files, fetch);
-    }
+  Mirror mirror(settings_, stop);
+  mirror.take_choice();  // which would have counted only on the first machine
+  const ConflictFinder finder(settings_, mirror, offer, stop);
+  if (const auto lost = offer.is_chosen ? finder.find_lost_checkpoint() : std::nullopt) {
+    callbacks_.notify(describe_retirement(*lost, settings_));
+    mirror.retire_latest();
   }
+
+  SharedPaths paths(settings_, mirror, callbacks_.notify, stop);
+  Manifest outdated = paths.find_outdated(offer.files);
+  std::erase_if(outdated, [&](const Entry& file) {
+    if (!is_being_written(file, earlier)) return false;
+    callbacks_.notify(fmt::format("--share leaves {} as it is, because a process is writing to it",
+                                  file.path(settings_.roots).string()));
+    return true;
+  });
+  if (const auto conflict = offer.is_chosen ? std::nullopt : find_conflict(finder, paths, outdated, stop)) {
+    callbacks_.on_conflict(
+        fmt::format("{}\nTo continue from the first machine's files instead, run this on the "
+                    "first machine, and start the job again:\n  {}",
+                    *conflict, offer.keep_command));
+    return false;
+  }
+  paths.install(offer.files, outdated, offer.save.source, [&](const Manifest& needed) {
+    download(server, mirror, needed, "copying " + settings_.names);
+  });
+
+  const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
   const std::lock_guard lock(mutex_);
+  period_.emplace(settings_.mirror);
+  state_.checkpoint = latest ? latest->time() : "";
   state_.is_starting = false;
+  return true;
 }
 
-void ShareClient::warn_of_earlier_checkpoint(const std::stop_token& stop) const {
-  if (!std::filesystem::exists(directory_)) return;
-  if (const auto files = Mirror(directory_, roots_, stop).manifest(Mirror::Version::latest)) {
-    notify_(fmt::format(
-        "the first machine has no checkpoint, but this one's mirror has that of {}. To resume from it, stop "
-        "the job before it saves, run `tacit restore` here, and make this machine the first",
-        time_of(*files)));
+// On shared storage, a log of the first machine may have grown since it was listed.
+bool ShareClient::is_being_written(const Entry& file, const Manifest& earlier) const {
+  const Entry* const before = find_path(earlier, file);
+  const std::optional<Entry> now = read_status(file, settings_.roots);
+  if (!file.is_file() || before == nullptr || !now) return false;
+  return !has_same_status(*before, *now) || has_writer(file.path(settings_.roots));
+}
+
+std::optional<std::string> ShareClient::find_conflict(const ConflictFinder& finder, const SharedPaths& paths,
+                                                      const Manifest& outdated,
+                                                      const std::stop_token& stop) const {
+  const auto describe = [this](const Entry& file) {
+    return fmt::format("{} of {}", file.path(settings_.roots).string(), format_time(file.modified_ns));
+  };
+  std::string problem;
+  std::string command = "cd " + shell_quote(settings_.directory);
+  if (const auto checkpoint = finder.find_lost_checkpoint()) {
+    problem = fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint->time());
+    if (!survives_in_paths(*checkpoint, settings_.roots, stop)) command = settings_.restore_command();
+  } else if (const auto copy = finder.find_lost_copy(paths)) {
+    problem = fmt::format("{}, which the first machine lacks", describe(*copy));
+  } else if (const auto file = finder.find_newer_file(paths, outdated)) {
+    problem = fmt::format("{}, which is newer than the first machine's, and differs", describe(*file));
+  } else {
+    return std::nullopt;
   }
+  if (!settings_.launch_command.empty()) command += " && " + settings_.launch_command;
+  return fmt::format(
+      "the job has not started, because {0} has {1}.\nTo continue from there, run this on {0}, which then "
+      "becomes the first machine:\n  {2}",
+      host_name(), problem, command);
 }
 
-void ShareClient::follow_checkpoints(const ShareConnection& server, const std::stop_token& stop) {
-  constexpr double interval_s = 0.5;
-  do {
-    const Offer offer = request(server, {.kind = ShareRequest::checkpoint, .digest = mirrored_id_});
-    const Manifest& files = offer.files;
-    if (files.empty()) continue;
-    Mirror mirror(directory_, roots_, stop);
-    mirror.reserve(files, {});
-    mirror.import_identical(files);
-    // A bar would disturb the script's output.
-    download(server, mirror, files, has_started_ ? "" : "mirroring " + names_);
-    mirror.commit(files, mirrored_id_.empty() || offer.saves != mirrored_saves_);
-    mirror.collect({});
-    mirrored_id_ = id_of(files);
-    mirrored_saves_ = offer.saves;
-    const std::lock_guard lock(mutex_);
-    state_.checkpoint = time_of(files);
-  } while (sleep_unless_stopped(interval_s, stop));
+bool ShareClient::mirror_checkpoint(const ShareConnection& server, const std::stop_token& stop) {
+  const Offer offer = request(server, {.kind = ShareRequest::checkpoint, .digest = mirrored_id_});
+  if (offer.files.empty()) return true;
+  const Checkpoint checkpoint{offer.files, offer.save, find_local_files(offer)};
+  Mirror mirror(settings_, stop);
+  const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
+  // A machine that shares this mirror may have committed a later save meanwhile.
+  if (latest && latest->save.id() != offer.save.id() && latest->save.includes(offer.save)) return true;
+  // A replacement mirrors before its first start.
+  if (const auto lost = has_started_
+                            ? std::nullopt
+                            : ConflictFinder(settings_, mirror, offer, stop).find_lost_checkpoint()) {
+    callbacks_.on_conflict(fmt::format(
+        "this machine has a complete checkpoint of {}, from which the running job does not descend.\n"
+        "To continue from there, stop that job, and run this here:\n  {}\n"
+        "To join that job instead, move this machine's mirror away, and repeat its command:\n  {}",
+        lost->time(), settings_.restore_command(),
+        shell_words(
+            {"mv", settings_.mirror, fmt::format("{}.{}", settings_.mirror.string(), random_hex(2))})));
+    return false;
+  }
+  mirror.reserve(offer.files, {});
+  mirror.import_identical(offer.files);
+  // A bar would disturb the script's output.
+  download(server, mirror, offer.files, has_started_ ? "" : "mirroring " + settings_.names);
+  mirror.commit(checkpoint);
+  mirror.collect({});
+  mirrored_id_ = id_of(offer.files);
+  const std::lock_guard lock(mutex_);
+  state_.checkpoint = checkpoint.time();
+  return true;
+}
+
+Manifest ShareClient::find_local_files(const Offer& offer) const {
+  const std::int64_t complete_ns = wall_clock_ns() - to_duration(offer.age_s).count();
+  Manifest files = without_logs(scan(settings_.roots));
+  std::erase_if(files, [&](const Entry& file) {
+    return file.modified_ns > complete_ns || find_path(offer.files, file);
+  });
+  return files;
 }
 
 Offer ShareClient::request(const ShareConnection& server, const ShareRequest& request) const {
   server.send(request);
   auto offer = server.receive<Offer>();
   if (!offer.error.empty()) fail("on the first machine, {}", offer.error);
-  validate(offer.files, roots_);
+  validate(offer.files, settings_.roots);
   return offer;
 }
 

@@ -5,16 +5,15 @@
 
 #include <algorithm>
 
+#include "backends/tcp/share/conflict.h"
 #include "backends/tcp/share/save_watcher.h"
 #include "base/system.h"
 
 namespace tacit::tcp {
 
-ShareServer::ShareServer(const std::vector<std::string>& paths,
-                         std::function<void(const std::string&)> notify)
-    : roots_(make_roots(paths)),
-      directory_(mirror_directory(paths)),
-      notify_(std::move(notify)),
+ShareServer::ShareServer(ShareSettings settings, ShareCallbacks callbacks)
+    : settings_(std::move(settings)),
+      callbacks_(std::move(callbacks)),
       watcher_(std::bind_front(&ShareServer::watch, this)) {}
 
 void ShareServer::serve(std::uint64_t machine, int socket) {
@@ -28,7 +27,7 @@ void ShareServer::serve(std::uint64_t machine, int socket) {
     } catch (const std::exception& error) {
       const auto* const known = dynamic_cast<const Error*>(&error);
       if (known != nullptr && known->kind() == ErrorKind::io)
-        notify_(fmt::format("--share: {}", error.what()));
+        callbacks_.notify(fmt::format("--share: {}", error.what()));
     }
     const std::lock_guard own_lock(mutex_);
     client.offered.reset();
@@ -36,13 +35,9 @@ void ShareServer::serve(std::uint64_t machine, int socket) {
   });
 }
 
-void ShareServer::begin_start() {
-  if (start_files_ == StartFiles::doubtful) start_files_ = StartFiles::unusable;
-}
-
 bool ShareServer::on_step(std::uint64_t min_save_bytes) {
-  start_files_ = StartFiles::usable;
-  min_save_bytes_ = min_save_bytes;
+  is_chosen_ = false;
+  min_save_bytes_ = std::max<std::uint64_t>(min_save_bytes, 1);
   ++steps_;
   return has_just_saved_.exchange(false);
 }
@@ -65,34 +60,35 @@ std::string ShareServer::checkpoint() const {
 }
 
 void ShareServer::watch(const std::stop_token& stop) {
-  constexpr double interval_s = 0.25, retry_s = 10, patience_s = 600;
+  constexpr double retry_s = 10, patience_s = 600;
   constexpr double pause_per_scan = 50;  // limits the load from a large directory
-  SaveWatcher watcher;
+  SaveWatcher watcher(settings_.settle_s);
   double settled_s = monotonic_seconds();
   for (double pause_s = 0; sleep_unless_stopped(pause_s, stop);) {
     try {
       const double begin_s = monotonic_seconds();
-      const Manifest files = without_logs(scan(roots_));
+      const Manifest files = without_logs(scan(settings_.roots));
       const bool is_new = !files.empty() && size_of(files) >= min_save_bytes_ && !is_known(files);
       const auto is_written = [&](const Entry& file) {
-        return file.is_file() && has_writer(file.path(roots_));
+        return file.is_file() && has_writer(file.path(settings_.roots));
       };
       const auto written = is_new ? std::ranges::find_if(files, is_written) : files.end();
       const double now_s = monotonic_seconds();
-      pause_s = std::clamp(pause_per_scan * (now_s - begin_s), interval_s, retry_s);
+      pause_s = std::clamp(pause_per_scan * (now_s - begin_s), settings_.poll_s, retry_s);
       const bool is_complete = watcher.observe({files, written != files.end(), steps_, now_s});
       if (!is_new || steps_ == 0) settled_s = now_s;
       if (is_new) has_just_saved_ = false;
       if (is_new && is_complete) take_snapshot(files, stop);
       if (now_s > settled_s + patience_s && !is_known(files)) {
         const Entry& cause = written != files.end() ? *written : watcher.last_change();
-        notify_(
+        callbacks_.notify(
             fmt::format("no checkpoint has been mirrored for ten minutes, because {} is still being written",
-                        cause.path(roots_).string()));
+                        cause.path(settings_.roots).string()));
         settled_s = now_s;
       }
     } catch (const std::exception& error) {
-      if (!stop.stop_requested()) notify_(fmt::format("the checkpoint is not mirrored: {}", error.what()));
+      if (!stop.stop_requested())
+        callbacks_.notify(fmt::format("the checkpoint is not mirrored: {}", error.what()));
       pause_s = retry_s;
     }
   }
@@ -105,14 +101,23 @@ bool ShareServer::is_known(const Manifest& files) const {
 
 // Has no effect if the script begins another save meanwhile.
 void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token& stop) {
-  const auto is_unchanged = [&] { return without_logs(scan(roots_)) == complete; };
-  Mirror mirror(directory_, roots_, stop);
-  Manifest files = scan(roots_);
+  const auto is_unchanged = [&] { return without_logs(scan(settings_.roots)) == complete; };
+  Mirror mirror(settings_, stop);
+  Manifest files = scan(settings_.roots);
   if (without_logs(files) != complete) return;
-  reuse_digests(files, mirror.manifest(Mirror::Version::latest).value_or(Manifest()));
+  const Checkpoint latest = mirror.checkpoint(Mirror::Version::latest).value_or(Checkpoint());
+  reuse_digests(files, latest.files);
   Manifest changed = without_logs(files);
   std::erase_if(changed, [](const Entry& file) { return !file.digest.empty(); });
   const bool is_new_save = size_of(changed) >= min_save_bytes_;
+  if (!is_new_save && !latest.survives_in(files)) {  // the script may have deleted it, or moved it elsewhere
+    const std::lock_guard lock(mutex_);
+    known_ = complete;
+    return;
+  }
+  Save save = is_new_save ? find_last_save(files, min_save_bytes_) : latest.save;
+  if (is_new_save) save.follow(latest.save);
+  save.source = mirror.id();
   try {
     import_files(mirror, files);
   } catch (const Error&) {
@@ -121,14 +126,15 @@ void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token&
     return;
   }
   if (!is_unchanged()) return;
-  mirror.commit(files, is_new_save);
+  const Checkpoint checkpoint{files, save};
+  mirror.commit(checkpoint);
   {
     const std::lock_guard lock(mutex_);
-    const std::uint64_t saves = (latest_ ? latest_->saves : 0) + (is_new_save ? 1 : 0);
     known_ = complete;
-    latest_ = std::make_shared<const Offer>(Offer{files, saves});
+    latest_ = std::make_shared<const Offer>(Offer{files, save});
+    latest_complete_s_ = monotonic_seconds();
     latest_id_ = id_of(files);
-    latest_time_ = time_of(files);
+    latest_time_ = checkpoint.time();
   }
   has_just_saved_ = is_new_save;
   mirror.collect(offered_files());
@@ -139,7 +145,8 @@ void ShareServer::import_files(Mirror& mirror, Manifest& files) {
   reuse_digests(files, imported_);
   mirror.reserve(files, offered_files());
   for (Entry& file : files) {
-    const bool has_object = !file.digest.empty() && std::filesystem::exists(Mirror::object(directory_, file));
+    const bool has_object =
+        !file.digest.empty() && std::filesystem::exists(Mirror::object(settings_.mirror, file));
     if (file.is_file() && !has_object) file.digest = mirror.import(file);
   }
   imported_ = files;
@@ -154,7 +161,8 @@ void ShareServer::answer(Client& client, const ShareConnection& connection, cons
       if (!offered) return;
       const auto file = std::ranges::find(offered->files, request.digest, &Entry::digest);
       if (file == offered->files.end() || !file->is_file() || request.offset > file->size) return;
-      const File source(is_current ? file->path(roots_) : Mirror::object(directory_, *file), O_RDONLY);
+      const File source(is_current ? file->path(settings_.roots) : Mirror::object(settings_.mirror, *file),
+                        O_RDONLY);
       source.read(request.offset, file->size, std::bind_front(&ShareConnection::send_bytes, &connection),
                   stop);
       continue;
@@ -162,59 +170,66 @@ void ShareServer::answer(Client& client, const ShareConnection& connection, cons
     is_current = request.kind == ShareRequest::current_files;
     try {
       offered = is_current ? list_current_files(stop) : nullptr;
-    } catch (const Error& error) {
+    } catch (const std::exception& error) {
       return connection.send(Offer{.error = error.what()});
     }
+    if (is_current && !offered) return;
+    Offer reply;
     {
       const std::lock_guard lock(mutex_);
       if (!is_current && request.digest != latest_id_) offered = latest_;
       client.offered = offered;
       client.is_prepared = client.is_prepared || !request.digest.empty() || !latest_;
+      if (offered) reply = *offered;
+      reply.age_s = monotonic_seconds() - latest_complete_s_;
     }
-    connection.send(offered ? *offered : Offer());
+    connection.send(reply);
   }
 }
 
 std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_token& stop) {
   const std::lock_guard listing(listing_mutex_);
-  if (start_files_ == StartFiles::unusable) roll_back(stop);
-  Manifest files = scan(roots_);
-  for (std::uint32_t root = 0; root < roots_.size(); ++root) {
+  Mirror mirror(settings_, stop);
+  const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
+  const std::string keep_command = settings_.restore_command({"--keep"});
+  if (latest && !survives_in_paths(*latest, settings_.roots, stop)) {
+    callbacks_.on_conflict(fmt::format(
+        "the job has not started, because the complete checkpoint of {} is missing from {} on the first "
+        "machine.\nTo continue from its mirror, run this on the first machine, and start the job again:\n  "
+        "{}\n"
+        "To continue without that checkpoint, run this instead:\n  {}",
+        latest->time(), settings_.names, settings_.restore_command(), keep_command));
+    return nullptr;
+  }
+  if (mirror.take_choice()) is_chosen_ = true;
+  Save save = latest ? latest->save : Save();
+  save.source = mirror.id();
+
+  Manifest files = scan(settings_.roots);
+  for (std::uint32_t root = 0; root < settings_.roots.size(); ++root) {
     if (std::ranges::count(files, root, &Entry::root) > 0) continue;
-    notify_(fmt::format("--share has nothing to copy yet, because {} {}", roots_[root].string(),
-                        std::filesystem::exists(roots_[root]) ? "is empty" : "does not exist"));
+    callbacks_.notify(
+        fmt::format("--share has nothing to copy yet, because {} {}", settings_.roots[root].string(),
+                    std::filesystem::exists(settings_.roots[root]) ? "is empty" : "does not exist"));
   }
   const Manifest current = without_logs(files);
   reuse_digests(files, listed_);
   for (Entry& file : files) {
-    if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots_), file.size, stop);
+    if (file.is_file() && file.digest.empty())
+      file.digest = digest_of(file.path(settings_.roots), file.size, stop);
   }
   listed_ = files;
   const std::lock_guard lock(mutex_);
+  latest_time_ = latest ? latest->time() : "";
   if (latest_ && known_ != current) {  // the failure before this restart may have interrupted a save
     known_ = current;
-    start_files_ = StartFiles::doubtful;
-    notify_(fmt::format(
+    callbacks_.notify(fmt::format(
         "the shared files have changed since the complete checkpoint of {}. If the script cannot resume from "
-        "them, the next restart returns to that, as `tacit restore` does",
-        latest_time_));
+        "them, stop the job, and run this on each machine:\n  {}",
+        latest_time_, settings_.restore_command()));
   }
-  const bool is_rollback = start_files_ == StartFiles::restored;
-  return std::make_shared<const Offer>(Offer{.files = std::move(files), .is_rollback = is_rollback});
-}
-
-void ShareServer::roll_back(const std::stop_token& stop) {
-  Mirror mirror(directory_, roots_, stop);
-  const std::optional<Manifest> files = mirror.manifest(Mirror::Version::latest);
-  if (!files) fail("the mirror in {} has been deleted", directory_.string());
-  notify_(fmt::format("the script has taken no step, so the job returns to the checkpoint of {}",
-                      time_of(*files)));
-  mirror.restore(*files, [this](const std::filesystem::path& place) {
-    notify_("moved the later files to " + place.string());
-  });
-  start_files_ = StartFiles::restored;
-  const std::lock_guard lock(mutex_);
-  known_ = without_logs(scan(roots_));
+  return std::make_shared<const Offer>(
+      Offer{.files = std::move(files), .save = save, .is_chosen = is_chosen_, .keep_command = keep_command});
 }
 
 Manifest ShareServer::offered_files() const {

@@ -14,14 +14,10 @@ namespace tacit::tcp {
 // Copies each complete checkpoint into this machine's mirror, and serves the other machines. Thread-safe.
 class ShareServer {
  public:
-  // `notify` receives messages for the user, on any thread.
-  ShareServer(const std::vector<std::string>& paths, std::function<void(const std::string&)> notify);
+  ShareServer(ShareSettings settings, ShareCallbacks callbacks);
 
   // Serves a machine on a blocking socket, which it takes over.
   void serve(std::uint64_t machine, int socket);
-  // If the script has been unable to take a step with files that a failure had left behind, this start
-  // returns to the latest complete checkpoint.
-  void begin_start();
   // Notes that rank 0 is in a step, and that a save changes at least this many bytes. Returns true once after
   // each save, unless the files have changed again.
   bool on_step(std::uint64_t min_save_bytes);
@@ -29,18 +25,10 @@ class ShareServer {
   [[nodiscard]] bool is_prepared(std::uint64_t machine) const;
   // Returns whether a machine is downloading.
   [[nodiscard]] bool is_sending() const;
-  // Returns the time of this job's latest checkpoint, if any.
+  // Returns the time of the mirror's latest checkpoint, if any, once a start has begun.
   [[nodiscard]] std::string checkpoint() const;
 
  private:
-  // What is known about the files that the script gets in this start.
-  enum class StartFiles : unsigned char {
-    usable,    // as far as is known
-    doubtful,  // left behind by a failure, and no step has followed yet
-    unusable,  // the last start has failed with them
-    restored,  // in their place
-  };
-
   // Its fields are guarded by `mutex_`.
   struct Client {
     std::uint64_t machine = 0;
@@ -55,18 +43,17 @@ class ShareServer {
   void take_snapshot(const Manifest& complete, const std::stop_token& stop);
   void import_files(Mirror& mirror, Manifest& files);
   void answer(Client& client, const ShareConnection& connection, const std::stop_token& stop);
+  // Returns null if the shared paths have lost the mirror's latest checkpoint.
   [[nodiscard]] std::shared_ptr<const Offer> list_current_files(const std::stop_token& stop);
-  void roll_back(const std::stop_token& stop);
   // Returns the files that the machines are downloading.
   [[nodiscard]] Manifest offered_files() const;
 
-  const Roots roots_;
-  const std::filesystem::path directory_;
-  const std::function<void(const std::string&)> notify_;
+  const ShareSettings settings_;
+  const ShareCallbacks callbacks_;
   std::atomic<long> steps_ = 0;
   std::atomic<std::uint64_t> min_save_bytes_ = 0;
   std::atomic<bool> has_just_saved_ = false;
-  std::atomic<StartFiles> start_files_ = StartFiles::usable;
+  std::atomic<bool> is_chosen_ = false;  // see Offer; until the first step
   Manifest imported_;  // by `watcher_` for its latest snapshot, even if that has become invalid
 
   std::mutex listing_mutex_;  // so that the current files are read once for all machines
@@ -75,6 +62,7 @@ class ShareServer {
   mutable std::mutex mutex_;
   Manifest known_;                       // needs no snapshot; without logs
   std::shared_ptr<const Offer> latest_;  // of this job
+  double latest_complete_s_ = 0;
   std::string latest_id_, latest_time_;
   std::list<Client> clients_;
   std::jthread watcher_;

@@ -4,8 +4,8 @@
 #include <optional>
 
 #include "backends/tcp/messages.h"
+#include "backends/tcp/share/checkpoint.h"
 #include "backends/tcp/share/file.h"
-#include "backends/tcp/share/manifest.h"
 
 namespace tacit::tcp {
 
@@ -23,11 +23,13 @@ struct ShareRequest {
 
 struct Offer {
   Manifest files = {};
-  std::uint64_t saves = 0;   // of this job; a change of a few small files is not one
-  bool is_rollback = false;  // so any other files may be parts of an interrupted save
+  Save save = {};    // of the first machine's latest checkpoint, which its current files may have replaced
+  double age_s = 0;  // since the checkpoint was found to be complete
+  bool is_chosen = false;         // with `tacit restore --keep`, so that the current files win any conflict
+  std::string keep_command = {};  // that command, for the first machine
   std::string error = {};
 
-  auto fields() { return std::tie(files, saves, is_rollback, error); }
+  auto fields() { return std::tie(files, save, age_s, is_chosen, keep_command, error); }
 };
 
 // A blocking connection. If it fails, or a stop is requested, all functions throw Error with the kind

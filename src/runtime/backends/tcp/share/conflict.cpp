@@ -1,0 +1,78 @@
+#include "backends/tcp/share/conflict.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "backends/tcp/share/job_period.h"
+
+namespace tacit::tcp {
+
+ConflictFinder::ConflictFinder(const ShareSettings& settings, const Mirror& mirror, const Offer& offer,
+                               std::stop_token stop)
+    : settings_(settings),
+      mirror_(mirror),
+      offer_(offer),
+      stop_(std::move(stop)),
+      ledger_(mirror.ledger()),
+      has_same_source_(ledger_.source == offer.save.source) {}
+
+// The first machine has checked its files against its own mirror, so it has what that mirror's save includes.
+std::optional<Checkpoint> ConflictFinder::find_lost_checkpoint() const {
+  std::optional<Checkpoint> latest = mirror_.checkpoint(Mirror::Version::latest);
+  if (!latest || offer_.save.includes(latest->save)) return std::nullopt;
+  if (has_same_source_ && ledger_.known_save == latest->save.id()) return std::nullopt;
+  // A newer file of an unknown run may be a start from scratch, unless this machine has that file too.
+  const std::set<std::string> mirrored = contents_of(latest->files);
+  Manifest common = without_logs(offer_.files);
+  std::erase_if(common, [&](const Entry& file) {
+    return !mirrored.contains(file.digest) && !has_same_content(file, settings_.roots, stop_);
+  });
+  return latest->survives_in(common) ? std::nullopt : latest;
+}
+
+std::optional<Entry> ConflictFinder::find_lost_copy(const SharedPaths& paths) const {
+  if (has_same_source_) return std::nullopt;
+  std::set<std::string> kept = contents_of(offer_.files);
+  kept.merge(contents_of(mirror_.checkpoint(Mirror::Version::latest).value_or(Checkpoint()).files));
+  for (const Entry& copy : without_logs(ledger_.copies)) {
+    if (copy.is_file() && !kept.contains(copy.digest) && !paths.is_superseded(copy) &&
+        paths.is_own_copy(copy))
+      return copy;
+  }
+  return std::nullopt;
+}
+
+std::optional<Entry> ConflictFinder::find_newer_file(const SharedPaths& paths,
+                                                     const Manifest& outdated) const {
+  constexpr std::int64_t last_lines_ns = 60 * ns_per_s;  // the launcher's own output may go to a log
+  const std::int64_t end_ns = JobPeriod::end_ns(settings_.mirror);
+  for (const Entry& file : outdated) {
+    std::optional<Entry> own = read_status(file, settings_.roots);
+    if (!own || own->modified_ns <= file.modified_ns) continue;
+    const bool is_from_job = own->modified_ns <= end_ns + (file.is_log() ? last_lines_ns : 0);
+    // After a job under another first machine, only a log is known not to be the newest checkpoint.
+    const bool is_expected = (is_from_job || paths.is_own_copy(file)) && (has_same_source_ || file.is_log());
+    if (!is_expected) return own;
+  }
+  return std::nullopt;
+}
+
+bool survives_in_paths(const Checkpoint& checkpoint, const Roots& roots, const std::stop_token& stop) {
+  Manifest files = without_logs(scan(roots));
+  reuse_digests(files, checkpoint.files);
+  if (checkpoint.survives_in(files)) return true;
+  for (Entry& file : files) {  // a copy may have changed their times
+    if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots), file.size, stop);
+  }
+  return checkpoint.survives_in(files);
+}
+
+std::string describe_retirement(const Checkpoint& checkpoint, const ShareSettings& settings) {
+  return fmt::format(
+      "the job continues without this machine's checkpoint of {}. Until the script has saved twice, this "
+      "command restores it:\n  {}",
+      checkpoint.time(), settings.restore_command({"--previous"}));
+}
+
+}  // namespace tacit::tcp

@@ -1,0 +1,34 @@
+#include "backends/tcp/share/job_period.h"
+
+#include <fcntl.h>
+
+#include "backends/tcp/share/manifest.h"
+
+namespace tacit::tcp {
+namespace {
+
+constexpr const char* period_file_name = "running";
+
+}  // namespace
+
+JobPeriod::JobPeriod(const std::filesystem::path& mirror)
+    : file_(mirror / period_file_name, O_WRONLY | O_CREAT) {
+  constexpr double interval_s = 1;
+  constexpr std::int64_t lead_ns = 5 * ns_per_s;
+  const auto extend = [this] { file_.set_modified(wall_clock_ns() + lead_ns); };
+  extend();
+  thread_ = std::jthread([extend](const std::stop_token& stop) {
+    while (sleep_unless_stopped(interval_s, stop)) extend();
+  });
+}
+
+void JobPeriod::end() {
+  thread_ = {};
+  file_.set_modified(wall_clock_ns());
+}
+
+std::int64_t JobPeriod::end_ns(const std::filesystem::path& mirror) {
+  return read_status({.name = period_file_name}, {mirror}).value_or(Entry()).modified_ns;
+}
+
+}  // namespace tacit::tcp

@@ -1,0 +1,66 @@
+// Changes the files that `--share` names. See docs/concepts/mirrors.md.
+#pragma once
+
+#include "backends/tcp/share/mirror.h"
+
+namespace tacit::tcp {
+
+// The only code that writes to the shared paths. It follows one rule: *tacit never deletes or overwrites a
+// file that it did not write.* No rename here can replace a file, so a name becomes free only through
+// `vacate`, which enforces the rule.
+//
+// Use an instance for one change. All functions throw Error or std::filesystem::filesystem_error.
+class SharedPaths {
+ public:
+  // Gives files their objects in the mirror.
+  using Fetch = std::function<void(const Manifest&)>;
+
+  // `settings` and `mirror` must outlive this object.
+  SharedPaths(const ShareSettings& settings, Mirror& mirror, Notify notify, std::stop_token stop = {});
+
+  // Returns the entries that are missing here, or differ.
+  [[nodiscard]] Manifest find_outdated(Manifest files) const;
+  // Returns whether tacit has written what is at the entry's path.
+  [[nodiscard]] bool is_own_copy(const Entry& entry) const;
+  // Returns whether the mirror's latest checkpoint has replaced one of the ledger's copies.
+  [[nodiscard]] bool is_superseded(const Entry& copy) const;
+
+  // Writes the `outdated` entries of the first machine's `files`, and clears away tacit's copies of any
+  // other files. `source` identifies the first machine.
+  void install(const Manifest& files, const Manifest& outdated, std::uint64_t source, const Fetch& fetch);
+  // Returns to a checkpoint of the mirror, and moves aside the parts of later ones.
+  void restore(const Checkpoint& checkpoint);
+  // Returns the files that have been moved to an aside directory to their former places.
+  void move_back(const std::filesystem::path& aside);
+
+ private:
+  // Writes the `outdated` entries, and vacates the `unwanted` ones. Moves no file before all replacements are
+  // on the disk.
+  void replace(Manifest outdated, const Manifest& unwanted, const Fetch& fetch);
+  // Lets a root that is a link on the first machine lead to a private directory, instead of to a checkpoint
+  // of this machine. Returns the entries that are outdated there.
+  [[nodiscard]] Manifest redirect_links(const Manifest& files, const Manifest& outdated);
+  void link_to_redirected(std::size_t root);
+  // Writes an entry under a private name, and returns that.
+  [[nodiscard]] std::filesystem::path stage(const Entry& entry);
+  void remove_staged() const;
+  // Frees the entry's path. Deletes only a superseded copy of tacit's own, and moves anything else aside.
+  void vacate(const Entry& entry);
+  // Prefers an aside directory in `top`, and otherwise the closest one to it on the file's own file system.
+  void move_aside(const std::filesystem::path& path, const std::filesystem::path& top);
+  [[nodiscard]] std::filesystem::path create_aside(const std::filesystem::path& path,
+                                                   const std::filesystem::path& top) const;
+
+  const ShareSettings& settings_;
+  Mirror& mirror_;
+  const Notify notify_;
+  const std::stop_token stop_;
+  const std::optional<Checkpoint> latest_;
+  const std::set<std::string> latest_contents_;
+  const std::string staging_prefix_;
+  Ledger ledger_;
+  Roots roots_;  // as redirected
+  std::vector<std::filesystem::path> asides_;
+};
+
+}  // namespace tacit::tcp

@@ -190,6 +190,26 @@ TEST(OutputDirectory, OverwritesFinishedRunOnlyWithForce) {
   EXPECT_EQ(prepare_output_directory(directory.path(), ExistingRun::overwrite), directory.path());
 }
 
+TEST(OutputDirectory, KeepsTheFilesOfOtherPrograms) {
+  const TempDirectory directory;
+  const Checkpoint own = checkpoint_at(directory.path(), 20, 1);
+  const Checkpoint foreign = checkpoint_at(directory.path(), 10, 1);
+  std::filesystem::create_directories(foreign.directory);
+  begin_checkpoint(own);
+  const std::vector<std::filesystem::path> kept = {
+      directory.write("checkpoints/step-10/model.safetensors", "1"),
+      directory.write("checkpoints/step-20/notes.txt", "1"), directory.write("checkpoints/step-5.pt", "1"),
+      directory.write("data.partial-1", "1")};
+  directory.write("checkpoints/step-20/model.safetensors", "1");
+  prepare_checkpoint(own);
+  commit_checkpoint(own, 1);
+  EXPECT_THROW(begin_checkpoint(foreign), WriteError);
+  prepare_output_directory(directory.path(), ExistingRun::resume);
+  prepare_output_directory(directory.path(), ExistingRun::overwrite);
+  for (const std::filesystem::path& path : kept) EXPECT_TRUE(exists(path)) << path;
+  EXPECT_FALSE(exists(own.model_path()));
+}
+
 // Returns the progress output of a run that has four period changes and then finishes.
 std::vector<std::string> period_change_output(bool terminal, double min_interval_s) {
   std::FILE* out = std::tmpfile();

@@ -225,17 +225,20 @@ void RunDirectory::write_json(const char* type, const nlohmann::ordered_json& fi
   jsonl_->write(dump_json(object) + '\n');
 }
 
-// Deletes the event files of earlier runs unless resuming. When resuming, a session start event makes
-// TensorBoard discard the data after `resume_step_`.
+// Deletes the event files of earlier runs, but not those of other programs, unless resuming. When resuming, a
+// session start event makes TensorBoard discard the data after `resume_step_`.
 void RunDirectory::open_event_file(const Recipe& recipe) {
   constexpr std::string_view name_prefix = "events.out.tfevents.";
+  constexpr std::string_view name_suffix = ".tacit";
   std::error_code ignored;
   for (const auto& entry : fs::directory_iterator(directory_, ignored)) {
-    if (!resume_step_ && entry.path().filename().string().starts_with(name_prefix))
+    const std::string name = entry.path().filename();
+    if (!resume_step_ && name.starts_with(name_prefix) && name.ends_with(name_suffix))
       fs::remove(entry, ignored);
   }
-  events_.emplace(directory_ / fmt::format("{}{:.0f}.{}.{}", name_prefix, now_s(), host_name(), getpid()),
-                  AtomicFile::Mode::in_place);
+  events_.emplace(
+      directory_ / fmt::format("{}{:.0f}.{}.{}{}", name_prefix, now_s(), host_name(), getpid(), name_suffix),
+      AtomicFile::Mode::in_place);
   events_->write(event_record(0, proto::bytes(event::version, "brain.Event:2")));
   if (resume_step_)
     return events_->write(

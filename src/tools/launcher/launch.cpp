@@ -34,6 +34,10 @@ class Launcher {
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
       const int spent = std::min(restarts, roster->machine(0).restarts);
       const tcp::Gateway::State state = poll_gateway();
+      if (state.has_conflict) {
+        output_.log(state.stop.value_or(""));
+        return finish(1);
+      }
       const bool is_final = failure->is_permanent || spent == max_restarts || state.stop;
       if (is_final || !(settings_.is_first || state.is_restart_planned)) offer_recovery();
       if (is_final) return finish(failure->code);
@@ -62,9 +66,7 @@ class Launcher {
   // Another machine calls this after any failure, because it may notice the loss of the first only minutes
   // later.
   void offer_recovery() {
-    const tcp::Gateway::State state = poll_gateway();
-    const std::string& checkpoint = state.checkpoint;
-    if (state.has_conflict) return;  // its message has the commands
+    const std::string checkpoint = gateway_.poll().checkpoint;
     if (checkpoint.empty() || std::exchange(offered_checkpoint_, checkpoint) == checkpoint) return;
     output_.log(fmt::format("the mirror has the checkpoint of {}. {}", checkpoint, settings_.recovery_hint));
   }
@@ -100,14 +102,14 @@ class Launcher {
       ranks.advance(signals_);
       handle_signals(&ranks);
       const tcp::Gateway::State state = poll_gateway();
-      if (state.is_restart_planned) ranks.expect_failure();
+      if (state.is_restart_planned || state.has_conflict) ranks.expect_failure();
+      if (state.has_conflict) ranks.signal(SIGKILL);  // the script has not begun
       if (!ranks.are_running()) break;
       const double now_s = monotonic_seconds();
       if (!state.failure.empty()) remote_failure_s = std::min(remote_failure_s, now_s);
       if (now_s >= remote_failure_s + (state.have_ranks_joined ? saving_s : 0))
         ranks.fail({1, state.failure});
-      if (!is_elastic && !state.stop.value_or("").empty())
-        ranks.fail({.code = 1, .description = *state.stop, .is_permanent = state.has_conflict});
+      if (!is_elastic && !state.stop.value_or("").empty()) ranks.fail({1, *state.stop});
       if (const auto failure = ranks.failure()) gateway_.report_end(failure->description);
     }
   }

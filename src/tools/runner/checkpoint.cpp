@@ -26,7 +26,46 @@ constexpr std::string_view prefix = "step-";
 // Ignores errors, because another process may have removed the path already.
 void remove_quietly(const fs::path& path) {
   std::error_code ignored;
-  fs::remove_all(path, ignored);
+  fs::remove(path, ignored);
+}
+
+// Returns whether a durable AtomicFile has this temporary name.
+bool is_partial(const fs::path& path) {
+  constexpr std::string_view example = ".partial-0123abcd";
+  const std::string extension = path.extension();
+  return extension.starts_with(".partial-") && extension.size() == example.size();
+}
+
+// Removes the temporary files left by a killed process.
+void remove_temporary_files(const fs::path& directory) {
+  std::error_code ignored;
+  for (const fs::path& path : fs::recursive_directory_iterator(directory, ignored)) {
+    if (is_partial(path)) remove_quietly(path);
+  }
+}
+
+// Returns the files of a checkpoint that only tacit writes, including partial ones. Other programs also write
+// `step-N/model.safetensors`, so that file is tacit's only beside these.
+std::vector<fs::path> list_own_files(const fs::path& directory) {
+  std::vector<fs::path> files;
+  std::error_code ignored;
+  for (const fs::path& path : fs::directory_iterator(directory, ignored)) {
+    const fs::path name = is_partial(path) ? path.stem() : path.filename();
+    if (name == commit_marker || name == prepared_marker || name == "recipe.toml" ||
+        name.extension() == ".tacit")
+      files.push_back(path);
+  }
+  return files;
+}
+
+// Leaves the user's files, and their directory.
+void remove_checkpoint(const fs::path& directory) {
+  const std::vector<fs::path> files = list_own_files(directory);
+  remove_quietly(directory / commit_marker);  // first, so that a half-deleted checkpoint is never loaded
+  if (!files.empty()) remove_quietly(Checkpoint{directory}.model_path());
+  for (const fs::path& file : files) remove_quietly(file);
+  remove_temporary_files(directory);
+  remove_quietly(directory);
 }
 
 std::optional<Checkpoint> read_commit_marker(const fs::path& directory) {
@@ -66,9 +105,7 @@ void remove_checkpoints_if(const fs::path& parent, const std::function<bool(long
     if (!name.starts_with(prefix)) continue;
     long step = 0;
     std::from_chars(name.data() + prefix.size(), name.data() + name.size(), step);
-    if (!should_remove(step)) continue;
-    remove_quietly(entry.path() / commit_marker);  // first, so that a half-deleted checkpoint is never loaded
-    remove_quietly(entry.path());
+    if (entry.is_directory() && should_remove(step)) remove_checkpoint(entry.path());
   }
 }
 
@@ -110,15 +147,6 @@ bool ensure_directory(const fs::path& path) {
   return created;
 }
 
-// Removes the temporary files left by a killed process.
-void remove_temporary_files(const fs::path& path) {
-  std::error_code ignored;
-  for (const auto& entry : fs::recursive_directory_iterator(path, ignored)) {
-    if (entry.path().filename().string().find(".partial-") == std::string::npos) continue;
-    fs::remove(entry.path(), ignored);
-  }
-}
-
 }  // namespace
 
 bool Checkpoint::belongs_to(const fs::path& run) const {
@@ -147,6 +175,8 @@ void begin_checkpoint(const Checkpoint& checkpoint) {
   fs::create_directories(checkpoint.directory, error);
   if (error)
     throw WriteError(fmt::format("cannot create {}: {}", checkpoint.directory.string(), error.message()));
+  if (fs::exists(checkpoint.model_path()) && list_own_files(checkpoint.directory).empty())
+    throw WriteError(fmt::format("another program has written {}", checkpoint.model_path().string()));
   remove_quietly(checkpoint.directory / commit_marker);
 }
 
@@ -178,7 +208,7 @@ void commit_checkpoint(const Checkpoint& checkpoint, int keep) {
 }
 
 void abort_checkpoint(const Checkpoint& checkpoint) {
-  remove_quietly(checkpoint.directory);
+  remove_checkpoint(checkpoint.directory);
 }
 
 void remove_later_checkpoints(const Checkpoint& checkpoint) {
@@ -292,11 +322,14 @@ fs::path prepare_output_directory(const fs::path& path, ExistingRun existing) {
     return path;
   }
   if (existing == ExistingRun::overwrite) {
-    remove_quietly(path / "checkpoints");  // a real failure surfaces on the next write
+    const fs::path parent = path / "checkpoints";
+    if (newest_checkpoint(path)) remove_quietly(parent / "latest");
+    remove_checkpoints_if(parent, [](long) { return true; });
+    if (!fs::is_symlink(parent) && fs::is_directory(parent)) remove_quietly(parent);  // if it is empty
     return path;
   }
   const bool resumable = newest_checkpoint(path).has_value();
-  for (const char* finished : {"run.jsonl", "summary.json"}) {
+  for (const char* finished : {"run.jsonl", "summary.json", "model.safetensors"}) {
     if (!fs::exists(path / finished)) continue;
     fail(
         "{} already contains a finished run ({}); choose another directory with --out, or pass --force to "

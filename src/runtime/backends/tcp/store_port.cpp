@@ -1,7 +1,7 @@
 #include "backends/tcp/store_port.h"
 
-#include <linux/filter.h>
 #include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -11,6 +11,7 @@
 
 #include "backends/tcp/sockets.h"
 #include "base/error.h"
+#include "base/system.h"
 
 namespace tacit::tcp {
 namespace {
@@ -25,11 +26,9 @@ sockaddr_in ipv4_address(std::uint32_t address, int port) {
   return result;
 }
 
-// Returns a bound TCP socket, or -1. Linux shares a port only among sockets of the same user.
-int bound_socket(std::uint32_t address, int port, bool shares_port = false) {
+// Returns a bound TCP socket, or -1.
+int bound_socket(std::uint32_t address, int port) {
   const int result = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-  const int option = shares_port ? 1 : 0;
-  setsockopt(result, SOL_SOCKET, SO_REUSEPORT, &option, sizeof option);
   const sockaddr_in at = ipv4_address(address, port);
   if (bind(result, reinterpret_cast<const sockaddr*>(&at), sizeof at) == 0) return result;
   close(result);
@@ -60,13 +59,15 @@ int port_of(int socket) {
   return ntohs(end_of(socket, getsockname).sin_port);
 }
 
-bool accept_only_from(int socket, int source_port) {
-  std::array<sock_filter, 4> code{
-      {BPF_STMT(BPF_LD | BPF_H | BPF_ABS, 0),  // the start of the TCP header
-       BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, static_cast<std::uint32_t>(source_port), 0, 1),
-       BPF_STMT(BPF_RET | BPF_K, UINT32_MAX), BPF_STMT(BPF_RET | BPF_K, 0)}};
-  const sock_fprog program{code.size(), code.data()};
-  return setsockopt(socket, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program) == 0;
+// Makes a socket sign its packets, and drop those without the key's signature (RFC 2385). This needs no
+// privileges. Returns false with errno set if the kernel does not support it.
+bool require_signature(int socket, const std::string& key) {
+  tcp_md5sig option{};
+  option.tcpm_addr.ss_family = AF_INET;
+  option.tcpm_flags = TCP_MD5SIG_FLAG_PREFIX;  // of length 0, so the key applies to every peer address
+  option.tcpm_keylen =
+      static_cast<std::uint16_t>(key.copy(reinterpret_cast<char*>(option.tcpm_key), sizeof option.tcpm_key));
+  return setsockopt(socket, IPPROTO_TCP, TCP_MD5SIG_EXT, &option, sizeof option) == 0;
 }
 
 // Returns the owner of the other end of a connection within this machine, if the kernel lists it.
@@ -120,27 +121,34 @@ StorePort::StorePort(EventLoop& loop, Dial dial) : loop_(loop), dial_(std::move(
   ipv6_reservation_ = reserve_ipv6_loopback(port_);  // a client may try it first, as `localhost`
   acceptor_.emplace(loop_, listener, std::bind_front(&StorePort::on_accept, this));
   if (dial_) return;
-  reservation_ = bound_socket(INADDR_ANY, 0, true);
-  check(reservation_ >= 0 && accept_only_from(server_socket_, port_of(reservation_)) &&
-        ::listen(server_socket_, SOMAXCONN) == 0);
+  key_ = random_hex(32);
+  if (!require_signature(server_socket_, key_)) {
+    fmt::print(stderr,
+               "tacit: warning: other users of this machine can read and change the script's TCPStore, "
+               "because the kernel offers no TCP MD5 signatures ({}). If you do not trust those users, run "
+               "the job in a container with its own network\n",
+               std::strerror(errno));
+    key_.clear();
+  }
+  check(::listen(server_socket_, SOMAXCONN) == 0);
   close_in_children(server_socket_);
 }
 
 StorePort::~StorePort() {
   if (server_socket_ >= 0) close(server_socket_);
   if (ipv6_reservation_ >= 0) close(ipv6_reservation_);
-  // The source port stays reserved, because the server may outlive this object.
 }
 
-// Connections from the one source port differ in their source addresses.
+// Must not wait for the connection, because a closed port does not answer a signed packet.
 void StorePort::serve(std::unique_ptr<Stream> client) {
-  constexpr std::uint32_t first_source = INADDR_LOOPBACK + (1 << 16), sources = 1 << 22;
-  const int socket = bound_socket(first_source + connections_++ % sources, port_of(reservation_), true);
+  const int socket = ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
   if (socket < 0) return;
-  const sockaddr_in server = ipv4_address(store_server_address, port_);
-  const bool is_connected = ::connect(socket, reinterpret_cast<const sockaddr*>(&server), sizeof server) == 0;
   std::unique_ptr<Stream> stream = adopt_socket(loop_, socket);
-  if (is_connected) forwarder_.splice(std::move(client), std::move(stream));
+  if (!key_.empty() && !require_signature(socket, key_)) return;
+  const sockaddr_in server = ipv4_address(store_server_address, port_);
+  if (::connect(socket, reinterpret_cast<const sockaddr*>(&server), sizeof server) == 0 ||
+      errno == EINPROGRESS)
+    forwarder_.splice(std::move(client), std::move(stream));
 }
 
 void StorePort::on_accept(std::unique_ptr<Stream> client) {

@@ -4,6 +4,7 @@
 
 #include <functional>
 #include <optional>
+#include <string>
 
 #include "backends/tcp/forwarder.h"
 #include "backends/tcp/local_sockets.h"
@@ -11,8 +12,9 @@
 namespace tacit::tcp {
 
 // Each rank listens on a port of 127.0.0.1, and forwards the connections of this user's processes. The server
-// has the same port of 127.0.0.2, and a packet filter that accepts a single source port, which rank 0
-// reserves. Use only on the event loop thread. Must outlive the loop's pending handlers.
+// has the same port of 127.0.0.2, and accepts only packets that are signed with a random key, which only rank
+// 0 knows. If the kernel cannot sign packets, rank 0 prints a warning and leaves the server open to local
+// users. Use only on the event loop thread. Must outlive the loop's pending handlers.
 class StorePort {
  public:
   // Connects to serve() on rank 0. `done` receives null after a failure.
@@ -39,9 +41,8 @@ class StorePort {
   std::optional<Acceptor> acceptor_;
   int port_ = 0;
   int server_socket_ = -1;
-  int reservation_ = -1;  // a socket that is bound to the source port
   int ipv6_reservation_ = -1;
-  std::uint32_t connections_ = 0;
+  std::string key_;  // of the server's packets; empty if they are not signed
 };
 
 }  // namespace tacit::tcp

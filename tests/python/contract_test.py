@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import functools
 import io
 import random
 
@@ -572,6 +573,44 @@ def test_closures_and_eval_mode_train_from_the_own_weights():
         0
     ]
     assert plain == with_closure == in_eval_mode
+
+
+def train_with_event(event, uses_closure):
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+
+    def compute_gradients(step):
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        if event == "second pass":
+            loss_of(model, step + 100).backward()
+        elif event == "state_dict":
+            model.state_dict()
+
+    for step in range(12):
+        if uses_closure:
+            optimizer.step(functools.partial(compute_gradients, step))
+        else:
+            compute_gradients(step)
+            optimizer.step()
+        if event == "clamp":
+            model.module[0].bias.data.clamp_(-0.1, 0.1)
+        elif event == "mask":
+            model.module[0].weight.data[:, ::3] = 0
+    return values_of(model)
+
+
+def train_with_and_without_a_closure(event):
+    return train_with_event(event, uses_closure=True), train_with_event(event, uses_closure=False)
+
+
+@pytest.mark.parametrize("event", ["clamp", "mask", "second pass", "state_dict"])
+def test_a_closure_trains_like_a_pass_before_the_step(event):
+    ranks = launch.attempt(
+        train_with_and_without_a_closure, flags={"method": PERIODIC}, event=event
+    )
+    for with_closure, plain in launch.results_of(ranks):
+        assert with_closure == pytest.approx(plain, abs=1e-5)
 
 
 def gather_features(first_step, gathers_losses=False):

@@ -72,6 +72,7 @@ class Training:
             weakref.WeakKeyDictionary()  # with the site's own gradients
         )
         self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # their parameters
+        self._running: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # within their `step`
         self._parts: list[Part] = []
         self._frozen_steps: dict[int, int] = {}  # when each parameter was last frozen, by its id
         self._stepped: weakref.WeakSet[Part] = weakref.WeakSet()  # in `usage.step`
@@ -252,8 +253,10 @@ class Training:
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage != Stage.IDLE or part in wrapped:
                 part.before_step()
+        self._running.add(optimizer)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self._running.discard(optimizer)
         self.usage.is_distributing = False
         stepped = set(map(id, optimized_parameters(optimizer)))
         for model in self._replicated_models().values():
@@ -569,6 +572,8 @@ class Training:
         circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
+        if optimizer in self._running:  # the part begins in a closure
+            part.before_step()
         for module, model in self._replicated_models().items():
             if (
                 module in models

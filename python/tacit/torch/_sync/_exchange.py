@@ -21,7 +21,8 @@ class Exchange:
     """Follows the passes of a script. The constructor and `before_step` are collective.
 
     The weights stay the site's own from the backward pass until the step, unless there is a sign
-    that the script may do something else first.
+    that the script may do something else first. After a backward pass in the closure of
+    `optimizer.step`, they always do, because no hook runs between the closure and the update.
 
     Attributes:
         is_eager: Whether each step ends with the shared model.
@@ -43,6 +44,7 @@ class Exchange:
         self._is_in_step = True  # a forward pass in training has followed the last step
         self._reductions = 0  # backward passes since then whose gradients the site has averaged
         self._last_reductions = 0  # those of the previous step
+        self._is_optimizer_running = False  # so a backward pass is that of a closure
         self._trains_in_eval_mode = not any(module.training for module in replica.module)
 
     @property
@@ -76,7 +78,7 @@ class Exchange:
             self._trains_in_eval_mode |= not self._is_in_step
         # All ranks know these signs. An edit may be a perturbation, which the script now undoes.
         may_step = is_reduced and self._last_reductions < 2 and not self._state.local.edit_norm
-        if self.is_eager and not may_step:
+        if self.is_eager and not may_step and not self._is_optimizer_running:
             self._model.show(Holding.SHARED)
 
     def before_step(self) -> None:
@@ -88,8 +90,10 @@ class Exchange:
             self._state.take_as_shared()
             self.is_eager = True
         self._show_own()
+        self._is_optimizer_running = True
 
     def after_step(self) -> None:
+        self._is_optimizer_running = False
         self._is_in_step = False
         if self._reductions:
             self._last_reductions = self._reductions
@@ -102,6 +106,8 @@ class Exchange:
 
     def show_shared(self) -> None:
         """Does nothing on another thread, which may be saving a copy while training continues."""
+        if self._is_optimizer_running and self._reductions:  # the update may follow at any time
+            return
         if threading.current_thread() is not self._thread or self._was_overwritten():
             return
         self._versions = []  # swapping in other weights and back is no sign of a constraint

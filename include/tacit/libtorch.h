@@ -50,9 +50,14 @@ class TorchSession {
 
   // Takes the optimizer's step, with any communication before and after it. Call it after backward().
   void step(const torch::Tensor& loss) {
-    declare_weight_decay();
-    const double lr = optimizer_.param_groups().front().options().get_lr();
-    call([&] { session_.step(loss.item<double>(), lr, [this] { optimizer_.step(); }); });
+    if (optimizer_.param_groups().size() != group_count_)
+      reject("the optimizer has a new parameter group; end the session, and create another");
+    const double lr = largest_lr();
+    const auto update = [&] {
+      declare_weight_decay(lr);
+      optimizer_.step();
+    };
+    call([&] { session_.step(loss.item<double>(), lr, update); });
     if ((tacit_step_flags(session_.handle()) & TACIT_STEP_RESTORED) != 0) optimizer_.state().clear();
   }
 
@@ -167,14 +172,22 @@ class TorchSession {
     session_.bind(role, declared);
   }
 
-  void declare_weight_decay() {
-    if (optimizer_.param_groups().size() != group_count_)
-      reject("the optimizer has a new parameter group; end the session, and create another");
-    std::vector<double> decays;
-    for (const std::size_t group : groups_) {
+  [[nodiscard]] double largest_lr() const {
+    double lr = 0;
+    for (const auto& group : optimizer_.param_groups()) lr = std::max(lr, group.options().get_lr());
+    return lr;
+  }
+
+  // Declares the decay of the next update. The session multiplies it by `lr`, whereas AdamW uses each group's
+  // own learning rate, and skips parameters without a gradient.
+  void declare_weight_decay(double lr) {
+    const std::vector<torch::Tensor>& parameters = tensors_.at(TACIT_PARAMETERS).values;
+    std::vector<double> decays(parameters.size());
+    for (std::size_t k = 0; k < parameters.size(); ++k) {
       const auto* const options =
-          dynamic_cast<const torch::optim::AdamWOptions*>(&optimizer_.param_groups()[group].options());
-      decays.push_back(options != nullptr ? options->weight_decay() : 0);
+          dynamic_cast<const torch::optim::AdamWOptions*>(&optimizer_.param_groups()[groups_[k]].options());
+      if (options != nullptr && lr > 0 && parameters[k].grad().defined())
+        decays[k] = options->weight_decay() * options->lr() / lr;
     }
     session_.set_weight_decay(decays);
   }

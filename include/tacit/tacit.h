@@ -264,7 +264,7 @@ int tacit_set_lr(tacit_session* session, double lr);
  * multiplies parameter tensor k by 1 - lr * decays[k]. With the setting `adaptive_optimizer`, `auto` then
  * scales and compresses only the rest of the update. Leave out an L2 penalty that is added to the gradient.
  * `count` is the number of parameter tensors. Call it after tacit_start, and again if the values change.
- * Optional. Returns a tacit_status. */
+ * For a tensor with its own rate own_lr, pass decay * own_lr / lr. Optional. Returns a tacit_status. */
 int tacit_set_weight_decay(tacit_session* session, const double* decays, size_t count);
 
 /* ---- Evaluation and checkpoints. Call these between steps. Each returns a tacit_status. ---- */

@@ -82,6 +82,50 @@ TEST(TorchSession, EndsWithEqualWeightsAndStatistics) {
   }
 }
 
+// Trains three tensors of ones on noise, each in a group with the learning rate `lr_of(group, step)`. Expects
+// that their means decay as with AdamW alone. The last tensor has no gradient.
+void expect_decay_of_adamw(double (*lr_of)(int group, int step)) {
+  constexpr int steps = 300, size = 4096;
+  constexpr double decay = 0.3;
+  const auto body = [&](int rank, const tacit::SessionOptions& options) {
+    torch::manual_seed(rank);
+    nn::Module model;
+    std::vector<torch::optim::OptimizerParamGroup> groups;
+    for (const char* name : {"first", "second", "unused"})
+      groups.emplace_back(std::vector{model.register_parameter(name, torch::ones(size))});
+    const std::vector<torch::Tensor> tensors = model.parameters();
+    torch::optim::AdamW optimizer(groups, torch::optim::AdamWOptions().weight_decay(decay));
+    tacit::TorchSession session(model, optimizer, "auto(schedule=every(1), density=0.1)", options);
+    std::vector<double> expected(3, 1);
+    for (int step = 0; step < steps; ++step) {
+      for (int k = 0; k < 3; ++k) optimizer.param_groups()[k].options().set_lr(lr_of(k, step));
+      for (int k = 0; k < 2; ++k) expected[k] *= 1 - lr_of(k, step) * decay;
+      optimizer.zero_grad();
+      const torch::Tensor loss = tensors[0].dot(torch::randn(size)) + tensors[1].dot(torch::randn(size));
+      loss.backward();
+      session.step(loss);
+    }
+    session.end();
+    for (int k = 0; k < 3; ++k) EXPECT_NEAR(tensors[k].mean().item<double>(), expected[k], 0.03) << k;
+  };
+  EXPECT_THAT(run_ranks(4, body), testing::Each(""));
+}
+
+TEST(TorchSession, DecaysEachGroupAtItsOwnLearningRate) {
+  expect_decay_of_adamw([](int group, int /*step*/) { return group == 1 ? 1e-3 : 1e-2; });
+}
+
+TEST(TorchSession, DecaysOtherGroupsIfTheFirstLearningRateIsZero) {
+  expect_decay_of_adamw([](int group, int /*step*/) { return group == 0 ? 0 : 1e-2; });
+}
+
+TEST(TorchSession, DecayFollowsChangingLearningRates) {
+  expect_decay_of_adamw([](int group, int step) {
+    if (step % 100 < 10) return 0.0;
+    return (group == 0) == (step < 100) ? 1e-2 : 1e-3;
+  });
+}
+
 TEST(TorchSession, RejectsFrozenParametersThatDiffer) {
   for (const bool differ : {false, true}) {
     const auto body = [&](int rank, const tacit::SessionOptions& options) {

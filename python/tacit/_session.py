@@ -90,6 +90,7 @@ class Session:
     ) -> None:
         self._bound: dict[tuple[Role, int], object] = {}  # keeps the arrays alive
         self._callbacks: list[object] = []
+        self._signal_callback = _callbacks.signal_callback()
         self._ended = self._failed = False
         self._warn: Callable[[str], None] = warn
         self._warnings_logged = 0
@@ -208,9 +209,7 @@ class Session:
             ConfigError: The settings are inconsistent, or the ranks' models or methods differ.
             TimeoutError: A rank did not connect in time.
         """
-        check(
-            library.tacit_set_interrupt_callback(self._handle, _callbacks.interrupt_callback, None)
-        )
+        check(library.tacit_set_interrupt_callback(self._handle, self._signal_callback, None))
         # This also keeps the session alive after the function that created it has returned.
         atexit.register(self._at_exit)
         self._call(library.tacit_start)

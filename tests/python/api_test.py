@@ -1,19 +1,21 @@
 """The public API: methods, arguments, exceptions, logging and `Session`."""
 
 import array
+import concurrent.futures
 import inspect
 import os
 import re
 import socket
 import subprocess
 import sys
+import threading
 
 import numpy
 import pytest
 
 import job
 import tacit.torch
-from tacit._ffi import _arrays, _native
+from tacit._ffi import _arrays, _callbacks, _native
 from training import recorded_warnings
 
 
@@ -171,3 +173,29 @@ def bind_a_jax_array():
 @pytest.mark.full
 def test_jax_arrays_are_rejected():
     job.run(bind_a_jax_array, 1)
+
+
+def test_a_callback_error_stays_on_its_thread():
+    def fail():
+        raise KeyboardInterrupt
+
+    status = _callbacks.wait_callback(fail)(None)
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        assert pool.submit(_native.check, _native.Status.OK).exception() is None
+    with pytest.raises(KeyboardInterrupt):
+        _native.check(status)
+
+
+def test_sessions_on_two_threads_can_poll_for_signals_at_once(monkeypatch):
+    first, second = _callbacks.signal_callback(), _callbacks.signal_callback()
+    results = []
+
+    def poll_on_another_thread():
+        if threading.current_thread() is threading.main_thread():
+            with concurrent.futures.ThreadPoolExecutor() as pool:
+                results.append(pool.submit(second, None).result())
+        else:
+            results.append("polled")
+
+    monkeypatch.setattr(_callbacks, "run_deferred_handlers", poll_on_another_thread)
+    assert (first(None), results) == (0, ["polled", 0])

@@ -118,7 +118,7 @@ def _guarded(function: Callable[..., Status | None]) -> Callable[..., Status]:
         try:
             return function(*arguments) or Status.OK
         except BaseException as error:
-            _native.callback_errors.append(error)
+            _native.callback_errors.pending.append(error)
             return Status.CALLBACK
 
     return call
@@ -226,10 +226,15 @@ def _poll_signals() -> Generator[int, object, None]:
         except GeneratorExit:
             return
         except BaseException as error:
-            _native.callback_errors.append(error)
+            _native.callback_errors.pending.append(error)
             interrupted = 1
 
 
-_poller = _poll_signals()
-next(_poller)
-interrupt_callback = _native.InterruptCallback(_poller.send)
+def signal_callback() -> object:
+    """Return an interrupt callback that interrupts if a signal handler raises.
+
+    Each session needs its own, because a generator cannot run on two threads at once.
+    """
+    poller = _poll_signals()
+    next(poller)
+    return _native.InterruptCallback(poller.send)

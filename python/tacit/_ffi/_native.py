@@ -8,6 +8,7 @@ import enum
 import importlib
 import os
 import pathlib
+import threading
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
@@ -207,9 +208,15 @@ def _load() -> ctypes.CDLL:
     return library
 
 
+class _CallbackErrors(threading.local):
+    """The exceptions of this thread's callbacks, which cannot propagate through the library."""
+
+    def __init__(self) -> None:
+        self.pending: list[BaseException] = []
+
+
 library = _load()
-# Exceptions raised in callbacks, which cannot propagate through the library.
-callback_errors: list[BaseException] = []
+callback_errors = _CallbackErrors()
 EXCEPTIONS: dict[int, type[Error]] = {
     Status.INVALID_ARGUMENT: ConfigError,
     Status.TIMEOUT: TimeoutError,
@@ -219,8 +226,8 @@ EXCEPTIONS: dict[int, type[Error]] = {
 
 def check(result: int) -> int:
     """Return the result of a C function, or raise the exception for its status."""
-    cause = callback_errors.pop(0) if callback_errors else None
-    callback_errors.clear()
+    cause = next(iter(callback_errors.pending), None)
+    callback_errors.pending.clear()
     if cause is not None and (
         not isinstance(cause, Exception) or (isinstance(cause, Error) and result == Status.CALLBACK)
     ):

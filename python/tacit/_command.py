@@ -12,6 +12,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from typing import NoReturn
 
 from ._startup import sitecustomize as children
 
@@ -52,6 +54,34 @@ def process_tree(pid: int) -> list[int]:
     return [pid, *(one for child in found for one in process_tree(int(child)))]
 
 
+@contextlib.contextmanager
+def reporting_success() -> Iterator[None]:
+    """In a worker of the command, record if the block succeeds. Elsewhere, do nothing.
+
+    Only the command's launcher sees a worker's exit code, and a shell script may discard it. A
+    crash leaves no chance to report anything, so a worker counts as failed until it reports.
+    """
+    path = os.environ.pop(children.WORKER_FILE, None)
+    if path is None:
+        yield
+        return
+    pid = os.getpid()
+    exit_at_once = os._exit
+
+    def report(code: int) -> None:
+        if os.getpid() == pid:  # a fork of the script is not a rank
+            with contextlib.suppress(FileNotFoundError):  # the command has exited
+                pathlib.Path(path).write_text("" if code else "succeeded")
+
+    def report_and_exit(status: int) -> NoReturn:
+        report(status)
+        exit_at_once(status)
+
+    os._exit = report_and_exit  # with which some scripts avoid a slow shutdown
+    yield
+    report(0)
+
+
 def _run(command: list[str], directory: pathlib.Path) -> int | str:
     """Return the exit code, or an error."""
     marker = directory / "refused"
@@ -74,7 +104,13 @@ def _run(command: list[str], directory: pathlib.Path) -> int | str:
         return f"tacit: {report.read_text()}"
     if marker.exists() or not (process.returncode or _has_workers(directory)):
         return f"tacit: {children.NO_WORKERS}"
-    return process.returncode if process.returncode >= 0 else 128 - process.returncode
+    if process.returncode:
+        return process.returncode if process.returncode > 0 else 128 - process.returncode
+    for path in sorted(directory.glob("worker.*")):
+        if not path.read_text():
+            rank = path.suffix.removeprefix(".")
+            return f"tacit: the command has exited with 0, but rank {rank} has failed or still runs"
+    return 0
 
 
 def _has_workers(directory: pathlib.Path) -> bool:

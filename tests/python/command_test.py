@@ -1,8 +1,10 @@
 """Tests `tacit launch --command`, whose command starts its own launcher."""
 
 import contextlib
+import itertools
 import os
 import re
+import shlex
 import signal
 import sys
 
@@ -42,15 +44,15 @@ full = pytest.mark.full
 
 
 @contextlib.contextmanager
-def start(directory, command, *flags):
-    """Yield two machines that run a line of the shell."""
-    flags = [*local_job(), "--method=parallel", *flags, "--command", "sh", "-c"]
+def start(directory, command, *flags, script=SCRIPT, count=2):
+    """Yield machines that run a line of the shell."""
+    flags = [*local_job(count), "--method=parallel", *flags, "--command", "sh", "-c"]
     path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     with contextlib.ExitStack() as stack:
         machines = []
-        for index in range(2):
+        for index in range(count):
             (directory / str(index)).mkdir()
-            (directory / str(index) / "train.py").write_text(SCRIPT)
+            (directory / str(index) / "train.py").write_text(script)
             words = [*LAUNCH, f"--node-rank={index}", *flags, command.format(port=free_port())]
             variables = {"TACIT_SECRET": 64 * "a", "PATH": path, "PET_NNODES": "2"}
             machines.append(
@@ -92,6 +94,63 @@ def test_a_failure_restarts_the_commands(tmp_path):
     with start(tmp_path, f"{TORCHRUN} train.py --fail-once", "--max-restarts=1") as machines:
         assert [rank for rank, *_ in results_of(machines)] == ["0", "1"]
         assert "restart 1 of 1" in machines[0].output
+
+
+CRASHING_SCRIPT = """
+import ctypes, os, sys, torch.distributed as dist
+
+def act(time):
+    if sys.argv[1:3] == [os.environ["RANK"], time]:
+        exec(sys.argv[3])
+
+act("early")
+dist.init_process_group("gloo")
+dist.barrier()
+act("late")
+"""
+CRASHES = ["1 / 0", "sys.exit(1)", "os._exit(1)", "os.kill(os.getpid(), 9)", "ctypes.string_at(0)"]
+
+
+def ignoring_exit_code(*arguments):
+    """Return a command that starts a worker without torchrun, which would import PyTorch again."""
+    return (
+        f"LOCAL_RANK=0 LOCAL_WORLD_SIZE=1 python train.py {shlex.join(map(str, arguments))}; true"
+    )
+
+
+@pytest.mark.parametrize(
+    ("rank", "time", "crash"),
+    [
+        pytest.param(index % 2, time, crash, marks=[full] if index else [])
+        for index, (time, crash) in enumerate(itertools.product(["late", "early"], CRASHES))
+    ],
+)
+def test_a_crash_fails_the_job_although_the_command_succeeds(tmp_path, rank, time, crash):
+    with start(tmp_path, ignoring_exit_code(rank, time, crash), script=CRASHING_SCRIPT) as machines:
+        outputs = [machine.finish(1) for machine in machines]
+    assert f"exited with 0, but rank {rank} has failed" in outputs[rank]
+
+
+@full
+def test_a_crash_restarts_the_job_although_the_command_succeeds(tmp_path):
+    command = f"{TORCHRUN} train.py --fail-once; echo done"
+    with start(tmp_path, command, "--max-restarts=1") as machines:
+        assert [rank for rank, *_ in results_of(machines)] == ["0", "1"]
+        assert "restart 1 of 1" in machines[0].output
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "os._exit(0)",
+        pytest.param("sys.exit()", marks=full),
+        pytest.param("os.wait() if os.fork() else os._exit(1)", marks=full),
+    ],
+)
+def test_a_rank_that_exits_with_0_has_succeeded(tmp_path, ending):
+    command = ignoring_exit_code(0, "late", ending)
+    with start(tmp_path, command, script=CRASHING_SCRIPT, count=1) as [machine]:
+        machine.finish()
 
 
 @full

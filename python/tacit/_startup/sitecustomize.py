@@ -30,6 +30,8 @@ NO_WORKERS = (
 # A JSON object with the "variables" of the machine's first rank, the "options" of tacit.run, and
 # the "directory" in which each worker creates a file.
 COMMAND = "TACIT_COMMAND"
+# The path of that file. It stays empty unless the worker succeeds.
+WORKER_FILE = "TACIT_WORKER_FILE"
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 # The path of a file that exists until the rank trains. A child that has been refused writes to it.
 _MARKER = "TACIT_CHILD_MARKER"
@@ -131,14 +133,15 @@ def _become_rank(command: dict[str, Any]) -> NoReturn:
     local_rank = int(os.environ["LOCAL_RANK"])
     variables = command["variables"]
     _check_worker(int(variables["LOCAL_WORLD_SIZE"]))
+    rank = str(int(variables["RANK"]) + local_rank)
+    os.environ[WORKER_FILE] = os.path.join(command["directory"], f"worker.{rank}")
     try:
-        open(os.path.join(command["directory"], f"worker.{local_rank}"), "x").close()
+        open(os.environ[WORKER_FILE], "x").close()
     except FileExistsError:
         _stop(
             "the command has started its workers a second time. Give each training its own "
             "`tacit launch`, and pass --max-restarts to that instead of the inner launcher"
         )
-    rank = str(int(variables["RANK"]) + local_rank)
     os.environ.update(variables, RANK=rank, ROLE_RANK=rank, LOCAL_RANK=str(local_rank))
     del os.environ[COMMAND]
     os.environ.pop(_MARKER, None)

@@ -475,7 +475,8 @@ int tacit_load(tacit_session* session, const char* path) {
 int tacit_end(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) {
     loop.end();
-    if (session->network) session->backend = nullptr;
+    // A backend on the caller's network or job must not outlive it, so it cannot wait for another session.
+    if (session->settings.has_own_network) session->backend = nullptr;
     if (session->backend) keep_idle(*session);
   });
 }

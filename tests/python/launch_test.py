@@ -13,14 +13,17 @@ import sys
 import threading
 import time
 import types
+from unittest import mock
 
 import pytest
 import torch
 
 import job
 import launch
+import tacit
 from launch import EXAMPLE, LAUNCH, ROOT, Machine, free_port, local_job
 from tacit.torch._intercept._training import Training
+from tacit.torch._job._channel import Channel
 from tacit.torch._job._network import Network
 from tacit.torch._launch import _rank
 from tacit.torch._launch._script import Script
@@ -482,6 +485,29 @@ def test_a_failure_on_another_machine_lets_a_rank_finish_saving(tmp_path):
         (tmp_path / "continue").touch()
         assert "the disk is full" in first.finish(1)
     assert (tmp_path / "a/saved.pt").exists()
+
+
+def fail_after_a_barrier():
+    """Keep rank 0 from reading rank 1's part of the barrier until it knows of the failure."""
+    network = Training.current.collectives.network
+    post = Channel.post
+
+    def post_and_await_failure(*arguments):
+        post(*arguments)
+        with pytest.raises(tacit.PeerLostError):
+            network.check(job.TIMEOUT_S)
+
+    with mock.patch.object(Channel, "post", post_and_await_failure if rank() == 0 else post):
+        torch.distributed.barrier()
+    if rank() == 1:
+        raise OSError("the disk is full")
+    return "saved"
+
+
+def test_a_collective_completes_if_another_rank_fails_after_it():
+    first, second = launch.attempt(fail_after_a_barrier)
+    assert first.get("result") == "saved", first["traceback"]
+    assert "the disk is full" in first["error"] and "the disk is full" in second["error"]
 
 
 def fail_before_the_process_group(failing_rank):

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import math
 import os
 import sys
 import threading
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import torch
 
-from ..._errors import Error, TimeoutError, inform, warn
+from ..._errors import Error, PeerLostError, TimeoutError, inform, warn
 from ._channel import Channel, Payload, wait_for_bytes
 from ._network import Network
 from ._survivors import Members, Survivors
@@ -24,6 +25,7 @@ from ._survivors import Members, Survivors
 Combine: TypeAlias = Callable[[list[Payload]], Payload]
 concatenate: Combine = bytearray().join
 _PROGRESS_S = 10
+_LAST_MESSAGES_S = 2  # by which the report of a failure may overtake them
 _COSTLY_STEPS = 8  # in a row
 _COSTLY_CALLS = 4  # per step
 _MAX_METRICS = 64  # elements
@@ -150,6 +152,7 @@ class Collectives:
         Those of the last remaining site stand in for any lost ranks that are not `required`.
         """
         network = self.network
+        network.check()
         begin_s = time.monotonic()
         ranks = sorted(ranks or range(network.size))
         sites = {site: list(members) for site, members in itertools.groupby(ranks, network.site_of)}
@@ -255,8 +258,13 @@ class Collectives:
     def _complete(
         self, context: _Context, channels: Mapping[int, Channel], sources: list[int]
     ) -> None:
-        """Wait until all messages have been sent, and those of the sources have arrived."""
+        """Wait until all messages have been sent, and those of the sources have arrived.
+
+        A rank may have completed the collective before it failed. The others then complete it too,
+        as with DDP, because their scripts may be about to save.
+        """
         progress = _Progress(context.call, channels.values())
+        failed_s = math.inf
         while True:
             for peer in sources:
                 self._compare(context.call, peer, channels[peer].header)
@@ -267,7 +275,12 @@ class Collectives:
             }
             if not pending:
                 return
-            self.survivors.check(context.members)
+            try:
+                self.survivors.check(context.members)
+            except PeerLostError:
+                failed_s = min(failed_s, time.monotonic())
+                if time.monotonic() > failed_s + _LAST_MESSAGES_S:
+                    raise
             idle_s = progress.update()
             for peer, channel in pending.items():
                 if channel.is_closed:

@@ -34,6 +34,17 @@ class Error : public std::runtime_error {
   tacit_status status_;
 };
 
+namespace detail {
+
+// Returns text that the library parses to the same number, whatever the locale.
+template <class Number>
+std::string format_number(Number value) {
+  std::array<char, 64> digits{};
+  return {digits.data(), std::to_chars(digits.data(), digits.data() + digits.size(), value).ptr};
+}
+
+}  // namespace detail
+
 // A name with arguments.
 template <class Derived>
 class Spec {
@@ -64,8 +75,7 @@ class Spec {
     if constexpr (std::is_same_v<Value, bool>) {
       return value ? "true" : "false";
     } else if constexpr (std::is_arithmetic_v<Value>) {
-      std::array<char, 64> digits{};
-      return {digits.data(), std::to_chars(digits.data(), digits.data() + digits.size(), value).ptr};
+      return detail::format_number(value);
     } else if constexpr (std::is_convertible_v<Value, std::string>) {
       return value;
     } else {
@@ -168,7 +178,7 @@ class Method : public Spec<Method> {
   static Method lupa(long initial_period = 16) {
     return Method("lupa").with("initial_period", initial_period);
   }
-  static Method lupa_fixed(long batch_size = 1) { return Method("lupa-fixed").with("batch", batch_size); }
+  static Method lupa_fixed(long batch_size) { return Method("lupa-fixed").with("batch", batch_size); }
   static Method adpsgd(long initial_period = 4) {
     return Method("adpsgd").with("initial_period", initial_period);
   }

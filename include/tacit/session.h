@@ -48,7 +48,7 @@ class Session {
     set("batch_size", std::to_string(options.batch_size));
     set("backend", options.backend);
     set("min_ranks", std::to_string(options.min_ranks));
-    if (options.timeout_s != 0) set("timeout_s", std::to_string(options.timeout_s));
+    if (options.timeout_s != 0) set("timeout_s", detail::format_number(options.timeout_s));
     set("output_dir", options.output_dir.string());
     set("log_every", std::to_string(options.log_every));
     set("adaptive_optimizer", options.adaptive_optimizer ? "1" : "0");

@@ -1,3 +1,5 @@
+#include <clocale>
+#include <cstdlib>
 #include <fstream>
 
 #include "helpers.h"
@@ -16,6 +18,27 @@ TEST(PublicSession, ErrorsCarryTheirStatus) {
   } catch (const tacit::Error& error) {
     EXPECT_EQ(error.status(), TACIT_ERROR_CALL_ORDER);
   }
+}
+
+// Compiles a locale with a decimal comma, because few are installed, and selects it for numbers.
+bool use_decimal_comma(const std::filesystem::path& directory) {
+  std::ofstream(directory / "characters") << "CHARMAP\n<U002C> \\x2c\nEND CHARMAP\n";
+  std::ofstream(directory / "source")
+      << "LC_NUMERIC\ndecimal_point \"<U002C>\"\ngrouping -1\nEND LC_NUMERIC\n";
+  const std::string command =
+      "cd " + directory.string() + " && localedef --force --quiet -f ./characters -i ./source ./comma";
+  [[maybe_unused]] const int status = std::system(command.c_str());  // nonzero for an incomplete locale
+  setenv("LOCPATH", directory.c_str(), 1);
+  const bool exists = std::setlocale(LC_NUMERIC, "comma") != nullptr;
+  unsetenv("LOCPATH");
+  return exists;
+}
+
+TEST(PublicSession, AcceptsATimeoutInALocaleWithADecimalComma) {
+  const Scratch scratch;
+  if (!use_decimal_comma(scratch.path)) GTEST_SKIP() << "localedef is unavailable";
+  EXPECT_EQ(message_of([] { tacit::Session("local", {.timeout_s = 2.5}); }), "");
+  (void)std::setlocale(LC_NUMERIC, "C");
 }
 
 TEST(PublicSession, RestoresTheOwnModelAfterAnException) {

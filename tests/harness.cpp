@@ -168,6 +168,7 @@ std::string shortened_recipe(const std::string& name) {
   replace_schedule("auto", "every(2)");  // independent of timing
   replace_schedule("growing", "growing(initial_period=3, growth=0.5, rounds=6)");
   replace_schedule("lupa", "lupa(initial_period=3)");
+  replace_schedule("lupa_fixed", "lupa_fixed(batch=1)");
   replace_schedule("adacomm", "adacomm(initial_period=6)");
   return print(recipe);
 }

@@ -67,5 +67,10 @@ TEST(MethodSpec, LupaFixedHasThePeriodOfThePaper) {
   EXPECT_EQ(schedule->start({.steps = 21'875, .nodes = 5})->period(), 91);
 }
 
+TEST(MethodSpec, LupaFixedRequiresTheBatchSize) {
+  EXPECT_THAT(error_of([] { make_method(load_recipe("lupa-fixed")); }),
+              HasSubstr("missing required argument batch"));
+}
+
 }  // namespace
 }  // namespace tacit::test::method_spec_test

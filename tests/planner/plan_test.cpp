@@ -36,6 +36,7 @@ TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
   const json plan = run_plan({"-n", "6", "--step-ms", "5", "--pilot", "0"});
   EXPECT_GT(plan["methods"].size(), 25U);
   EXPECT_TRUE(plan["skipped"].contains("hierarchical"));
+  EXPECT_TRUE(plan["skipped"].contains("lupa-fixed"));  // it requires an argument
   EXPECT_FALSE(plan["skipped"].contains("auto"));
 }
 

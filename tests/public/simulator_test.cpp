@@ -10,7 +10,7 @@ TEST(PublicMethod, TypedValuesEqualTheirSpecStrings) {
       {Method::gossip_pga(), "gossip-pga"},
       {Method::gossip_aga(), "gossip-aga"},
       {Method::lupa(), "lupa"},
-      {Method::lupa_fixed(), "lupa-fixed"},
+      {Method::lupa_fixed(8), "lupa-fixed(batch=8)"},
       {Method::adpsgd(), "adpsgd"},
       {Method::parallel(), "parallel"},
       {Method::diloco(20), "diloco(period=20)"},

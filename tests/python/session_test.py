@@ -141,7 +141,8 @@ def train_unevenly():
     recipes = sorted(path.stem for path in (launch.ROOT / "recipes").glob("*.toml"))
     models = {}
     for name in recipes:
-        run = Vector(name, (600, 400), steps=40).train(range(10 + rank()))
+        method = "lupa-fixed(batch=1)" if name == "lupa-fixed" else name
+        run = Vector(method, (600, 400), steps=40).train(range(10 + rank()))
         models[name] = run.end()
         assert run.weights.abs().max() < 100, name
     return models

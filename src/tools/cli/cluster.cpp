@@ -58,11 +58,13 @@ void add_methods(const ClusterFlags& flags, ClusterSetup& setup) {
   if (names.empty()) {
     for (const BuiltinRecipe& recipe : library()) names.emplace_back(recipe.name);
   }
+  // An invalid flag is an error, and no reason to skip each recipe.
+  if (!flags.inner.empty()) (void)inner_optimizers().make(flags.inner);
   for (const std::string& name : names) {
-    Recipe recipe = load_recipe(name);
-    if (!flags.inner.empty()) recipe.inner = parse_spec(flags.inner);
-    Method method = make_method(recipe);
     try {
+      Recipe recipe = load_recipe(name);
+      if (!flags.inner.empty()) recipe.inner = parse_spec(flags.inner);
+      Method method = make_method(recipe);
       check(method, setup.task->traits(), setup.cluster.backend.nodes);
       setup.methods.emplace_back(name, std::move(method));
     } catch (const Error& error) {

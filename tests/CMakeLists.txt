@@ -43,7 +43,7 @@ add_dependencies(tacit_tests tacit_cli golden_node external_loop_node)
 # A test without a label belongs to the default tier. A label names the stage of `scripts/test --full` that runs the test.
 set(convergence_tests Bands* Reproduce* Figure1.* GossipAga.* Adpsgd.*)
 set(chaos_tests CrashRecovery.TwentyRandomKills* ElasticJob.EvictedRankRejoins)
-set(namespaces_tests Hosts.*)
+set(namespaces_tests Hosts.* Trace.AlignsDifferentClocks)
 set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* NeuralExperiments.*
   Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
   Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/convnet Registry/Tasks.*/resnet20
@@ -74,6 +74,10 @@ else()
 endif()
 
 add_subdirectory(public)
+
+add_test(NAME DefaultTier.HasNoCapabilities
+  COMMAND sh -c "test \"$TACIT_TEST_TIER\" = default || exit 77; grep -E '^CapPrm:.0+$' /proc/self/status")
+set_tests_properties(DefaultTier.HasNoCapabilities PROPERTIES SKIP_RETURN_CODE 77)
 
 if(TORCH_FOUND)
   file(GLOB torch_tests CONFIGURE_DEPENDS torch/*_test.cpp)

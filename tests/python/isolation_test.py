@@ -14,10 +14,17 @@ import torch.distributed as dist
 
 import job
 import launch
+from capabilities_test import CAP_SETUID, capabilities
 from tacit.torch._job._store import STORE_OPTIONS
 from training import rank
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+pytestmark = [
+    pytest.mark.privileged,
+    pytest.mark.skipif(
+        os.geteuid() != 0 or not capabilities() & CAP_SETUID,
+        reason="only root can become another user",
+    ),
+]
 
 STORE_SERVER = "127.0.0.2"
 ROSTER_REQUEST = struct.pack("=4i", -1, 0, 0, 0)
@@ -52,24 +59,17 @@ def ask(address, request, size):
         return b""
 
 
-def connect_to_server(port, source_port):
-    """Return whether the store's own socket accepts a connection from that port, or any."""
+def connect_to_server(port, source_address):
+    """Return whether the store's own socket accepts a connection from that address."""
     with socket.socket() as connection:
-        for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
-            connection.setsockopt(socket.SOL_SOCKET, option, 1)
         connection.settimeout(1)
-        try:
-            connection.bind(("127.99.0.1", source_port))
-            connection.connect((STORE_SERVER, port))
-        except OSError:
-            return False
-        return True
+        connection.bind((source_address, 0))
+        return connection.connect_ex((STORE_SERVER, port)) == 0
 
 
-def source_port_of_clients(port):
+def server_is_listening(port):
     server = f"{socket.inet_aton(STORE_SERVER)[::-1].hex()}:{port:04x}".upper()
-    rows = map(str.split, pathlib.Path("/proc/net/tcp").read_text().splitlines())
-    return next((int(row[1].partition(":")[2], 16) for row in rows if row[2] == server), None)
+    return f"{server} 00000000:0000 0A" in pathlib.Path("/proc/net/tcp").read_text()
 
 
 def can_listen_on_ipv6(port):
@@ -90,10 +90,9 @@ def attack_store():
         assert answer[8:] == b"weights" if is_allowed else not answer
         assert store.check([key]) == is_allowed
     if rank() == 0:
-        source_port = job.wait_until(lambda: source_port_of_clients(port))
-        assert as_user("root", connect_to_server, port, source_port)
-        assert not as_user("nobody", connect_to_server, port, source_port)
-        assert not as_user("nobody", connect_to_server, port, 0)
+        job.wait_until(lambda: server_is_listening(port))
+        for source_address in "127.0.0.1", STORE_SERVER, "127.99.0.1":
+            assert not as_user("nobody", connect_to_server, port, source_address)
 
 
 def test_another_user_cannot_read_or_write_the_store_on_any_machine():

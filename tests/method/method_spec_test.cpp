@@ -68,7 +68,7 @@ TEST(MethodSpec, LupaFixedHasThePeriodOfThePaper) {
 }
 
 TEST(MethodSpec, LupaFixedRequiresTheBatchSize) {
-  EXPECT_THAT(error_of([] { make_method(load_recipe("lupa-fixed")); }),
+  EXPECT_THAT(error_of([] { (void)schedules().make(load_recipe("lupa-fixed").schedule); }),
               HasSubstr("missing required argument batch"));
 }
 

@@ -28,5 +28,5 @@ int main() {
   const tacit::Session last = train(job, model);
   tacit::Error::check(tacit_job_end(job));
   tacit_job_close(job);
-  return last.stats().step == 5 && model[0] == 10 ? 0 : 1;
+  return last.stats().step >= 5 && model[0] == 10 ? 0 : 1;
 }

@@ -39,7 +39,8 @@ std::unique_ptr<Schedule> every(Args& args) {
 // LUPA-SGD (Haddadpour et al. 2019, Theorem 1): period = T^(2/3) / (nodes * batch size)^(1/3).
 std::unique_ptr<Schedule> lupa_fixed(Args& args) {
   // All nodes need the same value, but their batches may differ, and tacit does not see those of a script.
-  const double batch = args.number("batch", required, "Batch size per node", at_least(1));
+  const double batch = args.number(
+      "batch", required, "Batch size per node, as in the method lupa-fixed(batch=128)", at_least(1));
   const double scale =
       args.number("scale", 1, "Constant factor of the bound", {.low = 0, .high = 1e6, .low_open = true});
   auto schedule = std::make_unique<Schedule>(Schedule{.needs_run_length = true});

@@ -50,7 +50,6 @@ def train(config):
     hosts = os.environ["TACIT_HOSTS"].split()
     os.environ.update(MALLOC, OMP_NUM_THREADS="1", TACIT_SECRET=secrets.token_hex(32))
     os.environ["TACIT_PYTHON"] = sys.executable
-    os.environ["USE_LIBUV"] = "0"  # Debian 13's PyTorch is built without libuv
     with tempfile.TemporaryDirectory() as directory:
         first, *others = (command_of(config, hosts, k, directory) for k in range(len(hosts)))
         jobs = [subprocess.Popen(first, stdout=subprocess.PIPE, text=True)]

@@ -1,7 +1,5 @@
 """The Python counterpart of `tacit_session`."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

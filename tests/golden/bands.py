@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Computes reference bands for the final metrics of every method on the mlp task with 16 nodes.
 
     bands.py                 writes bands.json (two minutes)

@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """NumPy reference for tacit's counter-based random generator (Key), written from its specification.
 
 key.py          writes key.json, the expected values for key_test.cpp

@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Trains small models with PyTorch and writes networks.json, the reference for
 tests/tasks/models_test.cpp.
 

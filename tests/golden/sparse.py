@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Computes the indices that the sparse codecs of compressors.py select, and messages of the
 `sparse` codec.
 

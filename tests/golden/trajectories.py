@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Computes reference trajectories of tacit's methods on the noise-free quadratic task.
 
     trajectories.py          writes trajectories.json

@@ -23,7 +23,7 @@ PORT = 29600
 TIMEOUT_S = 60
 SKIPPED = 77
 
-# For torchrun and a python3 with PyTorch. CMake cannot set this, because pyenv prepends its own.
+# For torchrun and a python3 with PyTorch.
 os.environ["PATH"] = f"{ROOT}/build/venv/bin:{os.environ['PATH']}"
 
 

@@ -8,7 +8,6 @@ import pathlib
 import re
 import shlex
 import shutil
-import subprocess
 import unittest
 
 import cluster
@@ -137,15 +136,6 @@ class Mpirun(DocsTestCase):
     shutil.which("torchrun"), "torchrun not found; run scripts/install-python-deps"
 )
 class Torchrun(DocsTestCase):
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        probe = subprocess.run(
-            ["torchrun", "--no_python", "true"], capture_output=True, text=True, check=False
-        )
-        if "without libuv" in probe.stderr:
-            raise unittest.SkipTest("torchrun requires libuv, but PyTorch was built without it")
-
     def test_native_program(self):
         self.use_secret()
         output = self.assert_trains(self.start_on(1, direct_command("torchrun")))

@@ -68,7 +68,7 @@ class Slurm(cluster.HostsTestCase):
         self.check_job("train.py")
 
     def test_trains_with_a_command_that_starts_torchrun(self):
-        self.check_job("--command", "python3", "-m", "tacit.torch._launch._torchrun", "train.py")
+        self.check_job("--command", "torchrun", "train.py")
 
     def check_job(self, *script):
         programs = pathlib.Path(cluster.PROGRAM).parent

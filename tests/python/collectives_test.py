@@ -40,8 +40,6 @@ def random_collective(choices, ranks, group):
     name, dtype, shape, root = map(choices.choice, (OPERATIONS, DTYPES, SHAPES, ranks))
     ops = ["SUM", "PRODUCT", "MIN", "MAX", *(["BAND", "BOR", "BXOR"] * (dtype == torch.int64))]
     op = getattr(dist.ReduceOp, choices.choice(ops))
-    if name == "reduce_scatter_tensor" and torch.__version__ < "2.13":
-        op = dist.ReduceOp.SUM  # the Gloo backend of PyTorch 2.6 ignores any other
     options = {"group": group, "async_op": choices.random() < 0.3}
     if dist.get_rank() not in ranks:
         return name, []
@@ -272,9 +270,7 @@ def wait_with_own_timeout(case):
     ["ddp", *(pytest.param(one, marks=pytest.mark.full) for one in ("group", "call", "extended"))],
 )
 def test_a_wait_has_the_timeout_of_its_group_or_call(case):
-    # Within a site, the Gloo backend of PyTorch 2.6 ignores a new timeout.
-    machines = (1, 1) if torch.__version__ < "2.13" else (2, 1)
-    launch.run(wait_with_own_timeout, machines, {"method": "parallel"}, case=case)
+    launch.run(wait_with_own_timeout, (2, 1), {"method": "parallel"}, case=case)
 
 
 def disagree(case):

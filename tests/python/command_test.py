@@ -34,7 +34,7 @@ print(f"rank {rank} of {dist.get_world_size()}: {weights} {precision} {sys.argv[
 if "--wait" in sys.argv:
     time.sleep(600)
 """
-TORCHRUN = "python -m tacit.torch._launch._torchrun --master-port {port}"
+TORCHRUN = "python -m torch.distributed.run --master-port {port}"
 ACCELERATE = (
     "python -m accelerate.commands.launch --mixed_precision bf16 --main_process_port {port}"
 )

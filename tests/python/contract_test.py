@@ -175,7 +175,6 @@ def test_ranks_have_equal_weights_between_steps(is_periodic, state_location):
     check_random_scripts((2, 1), flags, state_location=state_location)
 
 
-@pytest.mark.fsdp
 @pytest.mark.parametrize("state_location", [None, pytest.param("host", marks=pytest.mark.full)])
 def test_sharded_ranks_have_equal_weights_between_steps(state_location):
     check_random_scripts((2, 2), {"method": PERIODIC}, range(4), state_location, is_sharded=True)
@@ -195,7 +194,7 @@ def test_ranks_on_a_device_have_equal_weights(device, is_sharded, state_location
     check_random_scripts((2, 2), {"method": PERIODIC}, range(4), state_location, **options)
 
 
-@pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.fsdp)])
+@pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize(
     "seeds", [[4], pytest.param([0, 1, 5, 8, 9], marks=pytest.mark.full)], ids=str
 )
@@ -678,8 +677,6 @@ def unusual_script(case):
     ],
 )
 def test_what_cannot_train_as_with_ddp_is_refused(case, message):
-    if case == "complex" and torch.__version__ < "2.13":
-        pytest.skip("this Gloo may reject complex tensors, also with plain DDP")
     for one in launch.attempt(unusual_script, flags=sparse(), case=case):
         assert message in one["error"]
 
@@ -735,8 +732,6 @@ def sum_gradients(shards):
     return values_of(model)
 
 
-@pytest.mark.fsdp
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="it cannot sum the replicas' gradients")
 @pytest.mark.parametrize("shards", [1, 2])
 def test_summed_gradients_match_those_of_fsdp(shards):
     expected, *_ = launch.run_with_gloo(sum_gradients, 2 * shards, shards=shards)

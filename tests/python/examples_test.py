@@ -70,10 +70,8 @@ def save_language_model(directory):
 
 def test_a_checkpoint_of_plain_ddp_resumes_on_two_sites(tmp_path):
     script = EXAMPLES / "plain_ddp.py", "--samples=3840", "--checkpoint=saved.pt"
-    # Those of torchrun, which fails if PyTorch is built without libuv.
-    variables = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "USE_LIBUV": "0"}
-    variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    with Machine(tmp_path / "a", sys.executable, *script, "--epochs=1", **variables) as machine:
+    torchrun = sys.executable, "-m", "torch.distributed.run", f"--master-port={free_port()}"
+    with Machine(tmp_path / "a", *torchrun, *script, "--epochs=1") as machine:
         outputs = [machine.finish()]
     outputs.append(launch_machines(tmp_path, ["--share=saved.pt"], *script))
     before, after = (losses(r"epoch (\d+): test loss (\S+)", output) for output in outputs)

@@ -14,7 +14,6 @@ import torch.distributed as dist
 
 import job
 import launch
-from tacit.torch._job._store import STORE_OPTIONS
 from training import rank
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -82,7 +81,7 @@ def can_listen_on_ipv6(port):
 def attack_store():
     port = int(os.environ["MASTER_PORT"])
     assert not as_user("nobody", can_listen_on_ipv6, port)
-    store = dist.TCPStore("127.0.0.1", port, **STORE_OPTIONS)
+    store = dist.TCPStore("127.0.0.1", port)
     store.set("secret", "weights")
     for user, is_allowed in ("nobody", False), ("root", True):
         key = f"{user} on rank {rank()}"

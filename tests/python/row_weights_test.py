@@ -55,7 +55,7 @@ def train(is_sharded):
     return [((end - start) / LR).tolist() for start, end in zip(starts, rows_after(STEPS))]
 
 
-@pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.fsdp)])
+@pytest.mark.parametrize("is_sharded", [False, True])
 def test_a_site_that_never_sees_a_token_does_not_cancel_its_update(is_sharded):
     machines = (2, 2) if is_sharded else (1, 1)
     first, *others = launch.run(train, machines, {"method": METHOD}, is_sharded=is_sharded)

@@ -33,7 +33,6 @@ def test_one_site_is_rejected(monkeypatch, capsys):
 
 
 @pytest.mark.full
-@pytest.mark.fsdp
 def test_the_command_runs_every_check():
     command = [sys.executable, "-m", "tacit.selftest", "--device=cpu", "--parameters=1e4"]
     output = subprocess.check_output(command, text=True, timeout=job.TIMEOUT_S)

@@ -157,7 +157,7 @@ SHARDED = [
 
 @pytest.mark.parametrize(
     "models",
-    [REPLICATED, pytest.param(SHARDED, marks=pytest.mark.fsdp)],
+    [REPLICATED, SHARDED],
     ids=["replicated", "sharded"],
 )
 @pytest.mark.parametrize(
@@ -224,7 +224,6 @@ def count_collectives_of_llama_7b(group_sizes):
 
 
 @pytest.mark.full
-@pytest.mark.fsdp
 def test_a_round_of_a_sharded_7b_model_exchanges_little_within_the_site():
     group_sizes = [1023, 1023, 83, 83, 1023]  # the first round with a format also moves state
     [rounds] = job.run(count_collectives_of_llama_7b, 1, group_sizes=group_sizes)

@@ -19,15 +19,12 @@ from training import batch, loss_of, make_model, make_optimizer, rank, values_of
 from training_test import PARALLEL, adam, check_one_model, parts, summary, wide_model
 
 full = pytest.mark.full
-needs_mesh_dims = pytest.mark.skipif(
-    not hasattr(fsdp, "DataParallelMeshDims"), reason="this PyTorch has no dp_mesh_dims"
-)
 FORMS = [
     "no mesh",
     pytest.param("flat", marks=full),
     pytest.param("one replica", marks=full),
-    pytest.param("replicate", marks=[full, needs_mesh_dims]),
-    pytest.param("dp_mesh_dims", marks=needs_mesh_dims),
+    pytest.param("replicate", marks=full),
+    "dp_mesh_dims",
 ]
 
 
@@ -84,7 +81,6 @@ def train_sharded(form, steps, is_observed=False):
     return history if is_observed else history[-1]
 
 
-@pytest.mark.fsdp
 @pytest.mark.parametrize("form", FORMS)
 def test_parallel_matches_sharding_over_all_ranks(form):
     expected, *_ = launch.run_with_gloo(train_sharded, 4, form=form, steps=5)
@@ -92,7 +88,6 @@ def test_parallel_matches_sharding_over_all_ranks(form):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.fsdp
 @pytest.mark.parametrize("form", FORMS)
 def test_auto_has_equal_weights_between_steps(device, form):
     options = {"device": device, "form": form, "steps": 12, "is_observed": True}
@@ -124,7 +119,6 @@ def train_with_options():
 
 
 @full
-@pytest.mark.fsdp
 @pytest.mark.parametrize("machines", [(1, 1), (2, 2)], ids=str)
 def test_parallel_matches_fsdp_with_its_options(machines):
     expected, *_ = launch.run_with_gloo(train_with_options, sum(machines))
@@ -159,7 +153,6 @@ def train_in_parts(case):
 
 
 @full
-@pytest.mark.fsdp
 @pytest.mark.parametrize("case", ["chunked", "hidden"])
 def test_a_step_has_one_round_however_its_backward_pass_is_divided(case):
     expected, _ = launch.run_with_gloo(train_in_parts, 2, case=case)
@@ -181,7 +174,6 @@ def load_on_rank_0():
         return float(loss_of(model.eval(), 0, rank_of_data=0))
 
 
-@pytest.mark.fsdp
 def test_weights_that_only_rank_0_has_loaded_reach_all_sites_before_the_first_pass():
     ranks = launch.attempt(load_on_rank_0, (2, 2))
     expected = loss_of(make_model(seed=7), 0, rank_of_data=0).item()
@@ -211,7 +203,6 @@ def fail_after_sharding(case):
     raise torch.OutOfMemoryError("CUDA out of memory.")
 
 
-@pytest.mark.fsdp
 @pytest.mark.parametrize(
     ("case", "machines", "message"),
     [

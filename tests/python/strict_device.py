@@ -27,7 +27,6 @@ import torch
 import torch.distributed as dist
 from torch.utils import backend_registration
 
-IS_SUPPORTED = hasattr(backend_registration, "_setup_privateuseone_for_python_backend")
 NAME = "strict"
 _CPU = torch.device("cpu")
 _CPU_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)

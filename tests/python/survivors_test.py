@@ -223,8 +223,6 @@ def lose_a_rank_and(action):
     ],
 )
 def test_the_job_fails_if_no_rank_can_stand_in(action, subject):
-    if action == "checkpoint" and sys.version_info >= (3, 13) and torch.__version__ < "2.13":
-        pytest.skip("older releases of PyTorch cannot pickle their errors with this Python")
     for outcome in run(lose_a_rank_and, [2], action=action):
         assert subject in outcome["error"] and "no other rank can stand in" in outcome["error"]
 

@@ -11,7 +11,7 @@ import torch
 
 from launch import LAUNCH, Machine, free_port, local_job
 
-pytestmark = [pytest.mark.full, pytest.mark.fsdp]
+pytestmark = pytest.mark.full
 FSDP = "--use_fsdp --fsdp_version=2 --fsdp_auto_wrap_policy=TRANSFORMER_BASED_WRAP"
 SHARDING = {
     "fsdp": f"{FSDP} --fsdp_state_dict_type=FULL_STATE_DICT",

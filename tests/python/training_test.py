@@ -231,7 +231,6 @@ def sharded(shape, is_wide):
     return values_of(model)
 
 
-@pytest.mark.fsdp
 @pytest.mark.parametrize("shape", [(2, 2), (4, 1)])
 def test_fsdp_replicates_across_sites(shape):
     expected, *_ = launch.run_with_gloo(sharded, 4, shape=shape, is_wide=False)
@@ -239,7 +238,6 @@ def test_fsdp_replicates_across_sites(shape):
         assert values == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.fsdp
 def test_auto_trains_a_sharded_model():
     check_one_model(launch.run(sharded, (2, 2), sparse(), shape=(2, 2), is_wide=True))
 

@@ -176,8 +176,6 @@ def measured_fraction(create):
     ],
 )
 def test_only_decoupled_decay_is_kept_from_the_scale(name, options, fraction):
-    if not hasattr(torch.optim, name):
-        pytest.skip(f"this PyTorch has no {name}")
     create = getattr(torch.optim, name)
     measured, messages = measured_fraction(lambda *args, **kw: create(*args, **kw, **options))
     assert (measured, messages) == (pytest.approx(fraction, rel=0.01), [])

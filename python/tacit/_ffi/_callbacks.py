@@ -3,8 +3,6 @@
 Also passes exceptions and signals across the library.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]
 import contextlib
 import ctypes
@@ -212,7 +210,7 @@ def run_deferred_handlers() -> None:
             run_deferred_handlers()
 
 
-def _poll_signals() -> Generator[int, object, None]:
+def _poll_signals() -> Generator[int, object]:
     """Yield whether a signal handler has raised.
 
     A generator resumes inside its `try` block, which a function cannot.

@@ -1,7 +1,5 @@
 """Loads the shared library and mirrors the declarations of include/tacit/tacit.h."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import enum

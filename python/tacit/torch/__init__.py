@@ -2,8 +2,8 @@
 
 import torch
 
-if torch.__version__ < "2.6":  # compares as a version
-    raise ImportError(f"tacit.torch requires PyTorch 2.6 or newer, found {torch.__version__}")
+if torch.__version__ < "2.13":  # compares as a version
+    raise ImportError(f"tacit.torch requires PyTorch 2.13 or newer, found {torch.__version__}")
 
 from ._intercept._averaging import averaged_model
 

@@ -64,7 +64,7 @@ REQUIRED = {
 # Only some releases have these, and tacit uses them if they exist.
 OPTIONAL = (
     "_allgather_base _composable _device_types _end_coalescing _reduce_scatter_base "
-    "_set_group_name _set_pg_timeout _start_coalescing _torchdynamo_orig_callable"
+    "_set_group_name _set_pg_timeout _start_coalescing"
 )
 
 
@@ -84,13 +84,13 @@ def check(feature: str) -> None:
 def _find_missing(path: str, names: list[str]) -> list[str]:
     try:
         owner = pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return names
     missing = [name for name in names if not hasattr(owner, name)]
     if not missing:
         return []
     try:  # an instance's attribute, or a parameter
         words = set(re.findall(r"\w+", inspect.getsource(inspect.getmodule(owner) or owner)))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return missing
     return [name for name in missing if name not in words]

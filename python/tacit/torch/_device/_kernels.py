@@ -4,8 +4,6 @@ All implementations encode the same bytes and decode the same floats, so sites w
 devices keep one shared model.
 """
 
-from __future__ import annotations
-
 import bisect
 import ctypes
 import functools

@@ -16,12 +16,8 @@ _BUFFERS = 2  # the GPU transfers one while the host copies the other
 _ALIGNMENT = 256
 
 
-def host_memory(address: int, size: int) -> ctypes.Array[ctypes.c_char]:
-    return (ctypes.c_char * size).from_address(address)
-
-
 def host_bytes(address: int, size: int) -> torch.Tensor:
-    return torch.frombuffer(host_memory(address, size), dtype=torch.uint8)
+    return torch.frombuffer(ctypes.memoryview_at(address, size), dtype=torch.uint8)
 
 
 def host_tensor(buffer: Buffer) -> torch.Tensor:

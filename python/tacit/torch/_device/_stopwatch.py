@@ -56,7 +56,7 @@ class Stopwatch:
         own_s: float = self._began.elapsed_time(ended) / 1e3
         return max(0, time.monotonic() - self._began_s - own_s)
 
-    def overlap_s(self, later: "Stopwatch") -> float:
+    def overlap_s(self, later: Stopwatch) -> float:
         """Return how long the device has done earlier work between the two starts. Does not wait.
 
         Return 0 if the device has not reached them both.

@@ -3,8 +3,6 @@
 docs/reference/wire-format.md specifies the message's bytes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import torch

@@ -1,7 +1,5 @@
 """The arguments of a pass of `auto`."""
 
-from __future__ import annotations
-
 import bisect
 import ctypes
 import dataclasses

@@ -7,7 +7,7 @@ import importlib
 import math
 import weakref
 from collections.abc import Iterator
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -24,7 +24,7 @@ from ._training import Training
 from ._wrapped import ShardedModel
 from ._wrapping import Function, wraps
 
-_Options: TypeAlias = dict[str, Any]
+type _Options = dict[str, Any]
 _ENTRY_POINTS = (
     ("torch.distributed.fsdp", "fully_shard"),
     ("torch.distributed._composable.fsdp", "fully_shard"),
@@ -113,9 +113,8 @@ def confine(training: Training) -> None:
         if module in hooks:
             training.observe_method(module, method_name)
 
-    with contextlib.suppress(AttributeError):  # earlier releases always average the replicas
-        wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
-        wraps(cast(Any, fsdp).FSDPModule, "set_all_reduce_hook")(set_hook)
+    wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
+    wraps(cast(Any, fsdp).FSDPModule, "set_all_reduce_hook")(set_hook)
     wraps(fsdp, "register_fsdp_forward_method")(register_forward_method)
 
     for path, name in _ENTRY_POINTS:

@@ -27,7 +27,7 @@ class Pace(NamedTuple):
     rounds_s: float = 0  # waiting, like the next
     collectives_s: float = 0
 
-    def since(self, earlier: "Pace") -> "Pace":
+    def since(self, earlier: Pace) -> Pace:
         return Pace._make(now - then for now, then in zip(self, earlier))
 
     @property

@@ -55,7 +55,7 @@ class Training:
         sharding_note: Explains that sharding has been confined to the sites, if it has.
     """
 
-    current: ClassVar["Training | None"] = None
+    current: ClassVar[Training | None] = None
 
     def __init__(self, collectives: Collectives) -> None:
         self.collectives = collectives

@@ -2,11 +2,11 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 uncompiled: Any = torch.compiler.disable
 
 
@@ -19,8 +19,6 @@ def wraps(owner: object, name: str) -> Callable[[Function], None]:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs)
 
-        # PyTorch 2.6 would follow this attribute of an earlier wrapper, and bypass the new one.
-        vars(wrapper).pop("_torchdynamo_orig_callable", None)
         setattr(owner, name, uncompiled(wrapper))
 
     return replace

@@ -7,9 +7,9 @@ import select
 import socket
 import struct
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
-Payload: TypeAlias = bytes | bytearray
+type Payload = bytes | bytearray
 POLL_S = 0.1
 _SIZES = struct.Struct("<IQ")
 _MAX_HEADER_BYTES = 1 << 24
@@ -75,7 +75,7 @@ class Channel:
             transfer()
         except BlockingIOError:
             pass
-        except (OSError, EOFError, ValueError, RecursionError):
+        except OSError, EOFError, ValueError, RecursionError:
             self.is_closed = True
 
     def _write(self) -> None:

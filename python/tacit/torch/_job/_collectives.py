@@ -12,7 +12,7 @@ import traceback
 import types
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 
@@ -21,7 +21,7 @@ from ._channel import Channel, Payload, wait_for_bytes
 from ._network import Network
 from ._survivors import Members, Survivors
 
-Combine: TypeAlias = Callable[[list[Payload]], Payload]
+type Combine = Callable[[list[Payload]], Payload]
 concatenate: Combine = bytearray().join
 _PROGRESS_S = 10
 _COSTLY_STEPS = 8  # in a row

@@ -1,5 +1,6 @@
 """Copies weights from the first site to the others, unless they have them already."""
 
+import ctypes
 import hashlib
 import itertools
 import math
@@ -9,7 +10,7 @@ import torch
 
 from ..._errors import ConfigError, PeerLostError
 from ..._ffi._callbacks import WeightPiece, Weights, run_deferred_handlers
-from .._device._staging import host_bytes, host_memory
+from .._device._staging import host_bytes
 from .._replica import _shards
 from .._replica._checksums import checksum
 from ._collectives import Collectives
@@ -53,7 +54,7 @@ class _Pieces:
 
     def write(self, index: int, address: int) -> None:
         piece = self._pieces[index]
-        unpack(bytearray(host_memory(address, piece.nbytes)), [piece])
+        unpack(bytearray(ctypes.memoryview_at(address, piece.nbytes)), [piece])
 
     def poll(self) -> None:
         run_deferred_handlers()

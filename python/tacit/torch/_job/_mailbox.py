@@ -7,13 +7,13 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from ..._errors import TimeoutError
 from ._channel import POLL_S, Channel, Payload, wait_for_bytes
 from ._collectives import Collectives
 
-Receipt: TypeAlias = concurrent.futures.Future[Payload]
+type Receipt = concurrent.futures.Future[Payload]
 
 
 class Address(NamedTuple):

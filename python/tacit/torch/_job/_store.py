@@ -2,12 +2,9 @@
 
 from typing import Any, cast
 
-import torch
 import torch.distributed as dist
 
 LOOPBACK = "127.0.0.1"
-# Some builds of PyTorch lack libuv. Since 2.16, TCPStore has no other backend.
-STORE_OPTIONS = {"use_libuv": False} if torch.__version__ < "2.16.dev0" else {}
 
 
 def serve_store(port: int, listener: int) -> Any:
@@ -19,5 +16,4 @@ def serve_store(port: int, listener: int) -> Any:
         wait_for_workers=False,
         multi_tenant=True,  # PyTorch then reuses it for the same port
         master_listen_fd=listener,
-        **STORE_OPTIONS,
     )

@@ -2,14 +2,12 @@
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, NoReturn
 
 from ..._errors import Error, warn
 from ..._ffi._job import Outcome
 from ._channel import POLL_S
 from ._network import Network
-
-_Result = TypeVar("_Result")
 
 
 class Members(NamedTuple):
@@ -40,14 +38,14 @@ class Survivors:
                 self._update()
             return self._members
 
-    def agree(
+    def agree[Result](
         self,
         name: str,
         ranks: Sequence[int],
-        attempt: Callable[[Members], _Result],
+        attempt: Callable[[Members], Result],
         timeout_s: float,
         poll: Callable[[], None] = lambda: None,
-    ) -> _Result:
+    ) -> Result:
         """Repeat an attempt until it has succeeded on all of `ranks` that remain.
 
         All of them then return the result of an attempt with the same members. An attempt must

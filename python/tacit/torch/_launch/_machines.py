@@ -106,7 +106,7 @@ def _launcher(job: Job) -> list[str]:
     flags = (f"--{key.replace('_', '-')}={value}" for key, value in options.items() if value)
     if job.tacit_flags:
         return [os.environ["TACIT_PROGRAM"], "launch", *flags]
-    return [sys.executable, "-m", f"{__package__}._torchrun", *flags]
+    return [sys.executable, "-m", "torch.distributed.run", *flags]
 
 
 def _free_port() -> int:

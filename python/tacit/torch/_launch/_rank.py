@@ -28,7 +28,6 @@ from .._job._settings import add_arguments, given_options
 from ._arguments import compare_arguments
 from ._recorder import Recorder, describe_run
 from ._script import Script
-from ._torchrun import avoid_libuv
 
 NEWEST_TESTED_TORCH = 2, 16
 _CHILD_WORK_S = 0.5  # less than an import of PyTorch
@@ -78,7 +77,6 @@ def run_in_job(
 
     try:
         _internals.check("torch")
-        avoid_libuv()
         collectives = Collectives(network)
         ports = collectives.gather("the ports of the store", network.store_port)
         os.environ.update(network.environment(ports))

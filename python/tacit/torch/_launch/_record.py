@@ -10,7 +10,6 @@ import sys
 from .._replica._ranks import pause_at_exit
 from ._recorder import Recorder, describe_run
 from ._script import Script
-from ._torchrun import avoid_libuv
 
 
 class _Output:
@@ -42,7 +41,6 @@ def _own_modules() -> list[str]:
 
 
 def main() -> None:
-    avoid_libuv()
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--directory", type=pathlib.Path)
     Script.add_arguments(parser)

@@ -64,7 +64,7 @@ class Recorder:
         self._generation = 1
         self._has_warned = False
 
-    def __enter__(self) -> "Recorder":
+    def __enter__(self) -> Recorder:
         observe_steps(self)
         observe_skipped_steps(self)
         return self

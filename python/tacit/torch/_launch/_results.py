@@ -39,7 +39,7 @@ class Result(NamedTuple):
     def last(self, metric: str) -> float:
         return next((one[metric] for one in reversed(self.records) if metric in one), math.nan)
 
-    def with_metrics(self, output: bytes, patterns: Mapping[str, str]) -> "Result":
+    def with_metrics(self, output: bytes, patterns: Mapping[str, str]) -> Result:
         """Add the numbers that the patterns find in each step's lines of the output."""
         records = {int(one["step"]): dict(one) for one in self.records}
         begin = 0
@@ -51,7 +51,7 @@ class Result(NamedTuple):
                     records[step][name] = _parse_number(match[1] or "")
         return self._replace(records=list(records.values()))
 
-    def with_final_loss(self) -> "Result":
+    def with_final_loss(self) -> Result:
         """Replace the training losses of the last tenth of the steps with their mean."""
         records = [dict(one) for one in self.records]
         with_loss = [one for one in records if "train/loss" in one]
@@ -63,7 +63,7 @@ class Result(NamedTuple):
                 break
         return self._replace(records=records)
 
-    def on_link(self, nodes: int, mbit: float) -> "Result":
+    def on_link(self, nodes: int, mbit: float) -> Result:
         """Add a ring all-reduce to each step, except for what the backward pass could hide."""
         sent_bytes = self.gradient_bytes * 2 * (nodes - 1) / nodes
         backward_s = 2 / 3 * self.last("time_s") / self.steps
@@ -123,7 +123,7 @@ def find(job: Job, directory: pathlib.Path) -> Result | None:
     """Return a stored result, unless the job, its code or a file that it names has changed."""
     try:
         stored = json.loads((directory / _FILE).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     is_current = stored["key"] == _key_of(job) and stored["inputs"] == _stamps(stored["inputs"])
     return Result(*stored["result"]) if is_current else None

@@ -35,10 +35,10 @@ class Script(NamedTuple):
         add("arguments", nargs=argparse.REMAINDER, help="its arguments")
 
     @classmethod
-    def parse(cls, arguments: argparse.Namespace) -> "Script":
+    def parse(cls, arguments: argparse.Namespace) -> Script:
         return cls(arguments.script, arguments.module, arguments.arguments).located()
 
-    def located(self) -> "Script":
+    def located(self) -> Script:
         """Look for an entry point on the PATH. Raise ConfigError if there is no such script."""
         if self.is_module or os.path.exists(self.name):
             return self
@@ -78,5 +78,5 @@ class Script(NamedTuple):
         else:
             sys.path[0] = os.path.dirname(os.path.realpath(path))
             loader = importlib.machinery.SourceFileLoader("__main__", path)
-            vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+            vars(main).update(__file__=path, __loader__=loader)
             exec(loader.source_to_code(loader.get_data(path), path), vars(main))

@@ -7,7 +7,7 @@ and so does an L2 penalty, which the gradient outweighs. What remains is the dec
 
 import math
 from collections.abc import Hashable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
@@ -19,7 +19,7 @@ from ._deepspeed import ZeroOptimizer, stateful_optimizer
 from ._optimizers import empty_copy, isolated, unobserved
 from ._replica import Replica
 
-_Group: TypeAlias = dict[str, Any]
+type _Group = dict[str, Any]
 _OPTIONS = "weight_decay", "wd"
 _PROBE_LR = 2**-7  # with the next, far above the resolution of float32
 _PROBE_DECAY = 0.25

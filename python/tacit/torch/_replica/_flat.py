@@ -175,7 +175,7 @@ class FlatView:
             self._group = ranks.group
 
     @functools.cached_property
-    def local(self) -> "FlatView":
+    def local(self) -> FlatView:
         """A view of only this rank's elements. Autograd does not notice its writes."""
         return FlatView((shard.local.data for shard in self._shards), None)
 
@@ -195,7 +195,7 @@ class FlatView:
         parts = (span[low:high] for low, high in itertools.pairwise(sorted(cuts)))
         return [piece for one in parts for piece in pieces(one, size - size % block)]
 
-    def over(self, vector: torch.Tensor, mirror: "FlatView | None" = None) -> "FlatView":
+    def over(self, vector: torch.Tensor, mirror: FlatView | None = None) -> FlatView:
         """Return a view with this one's layout, whose local elements are those of a vector.
 
         It also writes to `mirror`, which must have that layout too.

@@ -6,11 +6,11 @@ in its next step.
 
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
-Tensors: TypeAlias = Mapping[str, torch.Tensor]
+type Tensors = Mapping[str, torch.Tensor]
 
 
 def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

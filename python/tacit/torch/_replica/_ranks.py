@@ -7,7 +7,7 @@ import functools
 import pickle
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -15,7 +15,6 @@ import torch.distributed as dist
 from ..._errors import Error
 from ..._ffi._callbacks import deferring_signals
 
-_Result = TypeVar("_Result")
 _KEEP_ALIVE_S = 5
 _EXIT_PAUSE_S = 0.2
 
@@ -106,14 +105,14 @@ class Leader:
         self._last_message = b""
         self._is_in_step = True  # otherwise a call has failed, maybe within a collective
 
-    def run(self, target: object, function: Callable[[], _Result]) -> _Result:
+    def run[Result](self, target: object, function: Callable[[], Result]) -> Result:
         """Return the result of rank 0's function on all ranks, or raise its exception.
 
         The other ranks meanwhile serve its calls on their `target`.
         """
         if self._ranks.rank > 0:
             with deferring_signals():
-                return cast(_Result, self._follow(target))
+                return cast(Result, self._follow(target))
         try:
             result = function()
         except BaseException as error:
@@ -124,9 +123,9 @@ class Leader:
         self._send(_Return(result))
         return result
 
-    def call(
-        self, target: object, method: Callable[..., _Result], *arguments: object, **local: object
-    ) -> _Result:
+    def call[Result](
+        self, target: object, method: Callable[..., Result], *arguments: object, **local: object
+    ) -> Result:
         """Within rank 0's function, call a method on all ranks. The others lack `local`."""
         self._is_in_step = False
         self._send(_Call(method, arguments))

@@ -1,7 +1,5 @@
 """The tensors of a model and its optimizer that tacit synchronizes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 
@@ -12,7 +10,7 @@ from . import _shards
 from ._flat import row_sums
 from ._masters import MasterWeights, optimized_parameters
 
-Tensors = dict[str, torch.Tensor]
+type Tensors = dict[str, torch.Tensor]
 _SAMPLED_COLUMNS = 32
 
 

@@ -20,7 +20,7 @@ class _Split(NamedTuple):
     remote: list[range]  # before and after them; none is empty
 
     @staticmethod
-    def of(span: range, local: range) -> "_Split":
+    def of(span: range, local: range) -> _Split:
         ends = range(span.start, local.start), range(local.stop, span.stop)
         return _Split(span, local, [end for end in ends if end] if local else [span])
 

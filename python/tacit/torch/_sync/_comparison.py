@@ -3,7 +3,7 @@
 import collections
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 
@@ -14,7 +14,7 @@ from .._replica import _shards
 from .._replica._replica import Replica
 from ._reports import INTERVAL, Reports
 
-_Ranges: TypeAlias = list[list[float]]  # each parameter group's lowest and highest recent rate
+type _Ranges = list[list[float]]  # each parameter group's lowest and highest recent rate
 _MAX_LAG = 7  # steps of a schedule; some scripts skip the scheduler after an overflow
 _LR_TOLERANCE = 1.01  # for a longer lag in a long run
 _SAMPLES = 128

@@ -4,7 +4,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
@@ -20,7 +20,6 @@ from ._local import Holding
 from ._model import SiteModel
 from ._snapshot import Snapshot
 
-_Result = TypeVar("_Result")
 _MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
 
 
@@ -153,13 +152,13 @@ class Driver:
             unused = (votes == self._ranks.size).tolist()
         return list(itertools.compress(self._replica.parameters.values(), unused))
 
-    def _lead(self, function: Callable[[], _Result]) -> _Result:
+    def _lead[Result](self, function: Callable[[], Result]) -> Result:
         """Call a function on the site's first rank, and return its result on all."""
         return self.model.serve(lambda: self._call(function))
 
     # The following methods run only on the site's first rank.
 
-    def _call(self, function: Callable[[], _Result]) -> _Result:
+    def _call[Result](self, function: Callable[[], Result]) -> Result:
         """Count a function's waits, and explain its errors."""
         begin_s = self.model.idle_clock()
         try:

@@ -1,12 +1,10 @@
 """Gives a session access to the script's tensors."""
 
-from __future__ import annotations
-
 import ctypes
 import time
 from collections.abc import Callable
 from ctypes import _Pointer as Pointer
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -28,8 +26,6 @@ from ._local import Holding
 from ._padding import Padding
 from ._placement import missing_bytes
 from ._sharded import ShardedState
-
-Result = TypeVar("Result")
 
 
 class SiteModel:
@@ -81,7 +77,7 @@ class SiteModel:
             )
 
     @torch.no_grad()
-    def serve(self, function: Callable[[], Result]) -> Result:
+    def serve[Result](self, function: Callable[[], Result]) -> Result:
         """Call a function on the first rank, and return its result on all ranks.
 
         The session may meanwhile access the tensors.
@@ -158,7 +154,9 @@ class SiteModel:
         """Keep the other ranks from timing out during a long wait."""
         self._leader.keep_alive()
 
-    def call(self, method: Callable[..., Result], *arguments: object, **local: object) -> Result:
+    def call[Result](
+        self, method: Callable[..., Result], *arguments: object, **local: object
+    ) -> Result:
         """Call a method on all ranks. Only rank 0 receives the `local` arguments."""
         begin_s = time.monotonic()
         access = Stopwatch(self.device)

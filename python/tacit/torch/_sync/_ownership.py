@@ -1,7 +1,5 @@
 """Decides which rank of a site keeps the state of each element of the model."""
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import itertools

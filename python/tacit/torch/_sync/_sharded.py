@@ -1,7 +1,5 @@
 """The state of `auto` on the training device, divided among a site's ranks."""
 
-from __future__ import annotations
-
 import bisect
 import collections
 import contextlib

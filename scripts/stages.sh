@@ -24,6 +24,27 @@ stage() {
   return "$status"
 }
 
+# start_background NAME COMMAND...: starts the command at a low priority, so that a download does not delay a build. Only one
+# such command may run at a time. It is stopped if the script exits first.
+start_background() {
+  background_log=$logs/$1-background.log
+  set -m  # gives the command a process group of its own
+  nice "${@:2}" >"$background_log" 2>&1 </dev/null &
+  background_pid=$!
+  set +m
+  trap 'kill -- "-$background_pid" 2>/dev/null || true' EXIT
+}
+
+# Waits for the command of start_background, prints its output and returns its status.
+finish_background() {
+  local status=0
+  wait "$background_pid" || status=$?
+  trap - EXIT
+  cat "$background_log"
+  rm "$background_log"
+  return "$status"
+}
+
 # configure PRESET: generates the build files.
 configure() {
   cmake -S "$root" --preset "$1"

@@ -131,7 +131,7 @@ class Packages(Tree):
                 (self.root / "bin/apt-get.log").unlink()
 
     def test_skips_optional_packages_that_the_release_lacks(self):
-        arguments, output = self.installed("python3-numpy", "--dev")
+        arguments, output = self.installed("clang", "--dev")
         self.assertNotIn("libtorch-dev", arguments)
         self.assertIn("libtorch-dev is not available", output)
 

@@ -18,26 +18,41 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        image: ["python:3.15", "debian:12", "debian:13"]
+        image: ["python:3.15-bookworm", "python:3.15-trixie"]
     container:
       image: ${{ matrix.image }}
       options: --init --shm-size 2g
+    env:
+      UV_CACHE_DIR: build/uv-cache # on the same mount as the environments, so that they share one copy of PyTorch
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/quickstart
-      - run: rm -r build/quickstart # the runner's disk is too small for two copies of PyTorch
       - run: scripts/test
+
+  oldest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: python:3.15 # uv downloads the oldest supported Python
+      options: --init --shm-size 2g
+    env:
+      UV_CACHE_DIR: build/uv-cache
+    steps:
+      - uses: actions/checkout@v7
+      - run: scripts/test --full oldest
 
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v3
       - run: scripts/release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist
@@ -50,11 +65,10 @@ jobs:
       fail-fast: false
       matrix:
         format: [whl, tar.gz]
-    container: debian:12
+    container: python:3.15-slim-bookworm
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-venv
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           name: dist
           path: dist

@@ -18,10 +18,9 @@ jobs:
       options: --init --shm-size 2g
     env:
       TORCH: torch
+      UV_CACHE_DIR: build/uv-cache # on the same mount as the environments, so that they share one copy of PyTorch
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/quickstart
-      - run: rm -r build/quickstart # the runner's disk is too small for two copies
-      - run: scripts/test --full newest-torch
+      - run: scripts/test

@@ -8,5 +8,4 @@ target_link_libraries(kernel_tests PRIVATE tacit_tools GTest::gtest_main GTest::
 set_source_files_properties(../paths.cpp PROPERTIES COMPILE_DEFINITIONS "${paths}")
 gtest_discover_tests(kernel_tests DISCOVERY_TIMEOUT 60)
 
-find_package(Python3 REQUIRED COMPONENTS Interpreter)
-add_test(NAME MixedJobs COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/mixed_jobs_test.py)
+add_test(NAME MixedJobs COMMAND ${TACIT_TEST_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/mixed_jobs_test.py)

@@ -14,7 +14,7 @@ target_link_libraries(own_mpi_node PRIVATE tacit_tools MPI::MPI_CXX)
 target_compile_definitions(own_mpi_node PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
 
 function(mpi_test name class seconds)
-  add_test(NAME Mpi.${name} COMMAND ${Python3_EXECUTABLE} ${CMAKE_CURRENT_SOURCE_DIR}/mpi_test.py ${class})
+  add_test(NAME Mpi.${name} COMMAND ${TACIT_TEST_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR}/mpi_test.py ${class})
   set_tests_properties(Mpi.${name} PROPERTIES LABELS mpi TIMEOUT ${seconds} PROCESSORS 2 ENVIRONMENT
     "TACIT_MPIRUN=${TACIT_MPIRUN};TACIT_PROGRAM=$<TARGET_FILE:tacit_cli>;TACIT_GOLDEN_NODE=$<TARGET_FILE:golden_node>;TACIT_ROUNDS_NODE=$<TARGET_FILE:rounds_node>;TACIT_STATUS_NODE=$<TARGET_FILE:status_node>;TACIT_OWN_MPI_NODE=$<TARGET_FILE:own_mpi_node>")
 endfunction()

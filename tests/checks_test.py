@@ -1,7 +1,8 @@
-"""Tests check-layers, check-docs and install-deps on small generated source trees."""
+"""Tests check-layers, check-docs and the setup scripts on small generated source trees."""
 
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -134,6 +135,40 @@ class Packages(Tree):
         arguments, output = self.installed("clang", "--dev")
         self.assertNotIn("libtorch-dev", arguments)
         self.assertIn("libtorch-dev is not available", output)
+
+
+class MissingPython(Tree):
+    """Runs the README's commands with a PATH that has no Python."""
+
+    def setUp(self):
+        super().setUp()
+        shutil.copytree(SCRIPTS, self.root / "scripts")
+        for name in (".python-version", "pyproject.toml"):
+            shutil.copy(SCRIPTS.parent / name, self.root)
+        self.write("scripts/install-deps", '#!/bin/sh\n: >"$0.ran"\n', 0o755)
+        (self.root / "bin").mkdir()
+        for name in ("bash", "dirname", "mkdir", "sed", "cat", "tail", "nproc", "uname"):
+            (self.root / "bin" / name).symlink_to(shutil.which(name))
+
+    def assert_stops_with_the_remedy(self):
+        for script in ("quickstart", "test"):
+            with self.subTest(script):
+                result = subprocess.run(
+                    [self.root / "scripts" / script],
+                    env={"PATH": str(self.root / "bin")},
+                    capture_output=True,
+                    text=True,
+                )
+                self.assertEqual(result.returncode, 1, result.stderr)
+                self.assertIn("Install that version", result.stdout)
+                self.assertFalse((self.root / "scripts/install-deps.ran").exists())
+
+    def test_stops_before_installing_packages_without_uv(self):
+        self.assert_stops_with_the_remedy()
+
+    def test_stops_before_installing_packages_if_uv_cannot_download_python(self):
+        self.write("bin/uv", "#!/bin/sh\nexit 2\n", 0o755)
+        self.assert_stops_with_the_remedy()
 
 
 if __name__ == "__main__":

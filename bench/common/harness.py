@@ -82,11 +82,9 @@ def link_for(ratio, parameters, step_s):
     return slow_link(1.5 * 32 * parameters / (ratio * step_s))
 
 
-def on_hosts(count, link, *arguments):
+def on_hosts(count, link, *arguments, python=sys.executable):
     """Runs Python inside of scripts/hosts, and returns the JSON that it prints."""
-    return output_of(
-        ROOT / "scripts/hosts", "-n", count, *link, "--", sys.executable, "-B", *arguments
-    )
+    return output_of(ROOT / "scripts/hosts", "-n", count, *link, "--", python, "-B", *arguments)
 
 
 def launch(count, link, *arguments):

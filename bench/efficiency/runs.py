@@ -110,7 +110,7 @@ def current_revision():
     try:
         commit = git("rev-parse", "--short=8", "HEAD")
         changes = git("diff", "--name-only", "HEAD", "--", ":!bench/results")
-    except OSError, subprocess.CalledProcessError:
+    except (OSError, subprocess.CalledProcessError):
         return "unknown"
     return f"{commit}-dirty" if changes else commit
 

@@ -11,10 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import corpora
-from harness import launch, link_for, on_hosts, parse_with_cache, print_table, require_data
+from harness import ROOT, launch, link_for, on_hosts, parse_with_cache, print_table, require_data
 from runs import median_and_range
 from study import relative_time, summarize
 
+TORCHFT_PYTHON = ROOT / "build/torchft/bin/python"  # see requirements.txt
 RATIO = 100
 STEPS = 960
 TUNING_STEPS = 320
@@ -46,8 +47,10 @@ class Study:
     def measure(self, setting):
         def run():
             hosts, link = (1, []) if setting["method"] == "one-worker" else (2, self._link())
-            start = launch if setting["method"] == "auto" else on_hosts
-            return start(hosts, link, Path(__file__).with_name("train.py"), json.dumps(setting))
+            arguments = hosts, link, Path(__file__).with_name("train.py"), json.dumps(setting)
+            if setting["method"] == "torchft":
+                return on_hosts(*arguments, python=TORCHFT_PYTHON)
+            return launch(*arguments) if setting["method"] == "auto" else on_hosts(*arguments)
 
         return self.cache.measure(key_of(**setting), run)
 

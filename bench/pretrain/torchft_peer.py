@@ -4,7 +4,7 @@ import os
 
 import torch
 import torch.distributed as dist
-from torchft import Manager
+from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
@@ -21,11 +21,11 @@ def start_lighthouse(**timeouts):
     _servers.append(LighthouseServer(f"0.0.0.0:{LIGHTHOUSE_PORT}", MIN_REPLICAS, **timeouts))
 
 
-def make_manager(index, group, **timeouts):
+def make_manager(index, **timeouts):
     """Returns a host's manager. Like tacit, it does not transfer the inner optimizer's state."""
     _servers.append(dist.TCPStore(HOSTS[index], STORE_PORT, is_master=True, wait_for_workers=False))
     return Manager(
-        group,
+        ProcessGroupGloo(),
         load_state_dict=lambda _: None,
         state_dict=dict,
         min_replica_size=MIN_REPLICAS,

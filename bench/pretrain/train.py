@@ -3,6 +3,7 @@
 With `auto`, it is a script for `tacit launch`. For the baselines, it forks one rank per host.
 """
 
+import importlib
 import json
 import math
 import multiprocessing
@@ -15,9 +16,7 @@ import torch
 import torch._dynamo  # otherwise every rank's optimizer would import it, which takes seconds
 import torch.distributed as dist
 from torch import nn
-from torchft import ProcessGroupGloo
 
-import torchft_peer
 from harness import enter_host, sent_bytes
 from transformer import CONTEXT, Gpt
 
@@ -26,10 +25,12 @@ EVAL_SEQUENCES = 3000
 
 
 def start_torchft(config, model, optimizer, rank, barrier):
+    import torchft_peer
+
     if rank == 0:
         torchft_peer.start_lighthouse()
     barrier()
-    manager = torchft_peer.make_manager(rank, ProcessGroupGloo())
+    manager = torchft_peer.make_manager(rank)
     torchft_peer.attach_diloco(manager, model, optimizer, config)
 
 
@@ -95,6 +96,8 @@ def train_baseline(rank, config, model, barrier):
 def main():
     defaults = {"batches": 1, "outer_lr": 0.7}
     config = types.SimpleNamespace(**defaults | json.loads(sys.argv[1]))
+    if config.method == "torchft":  # only its own environment has it
+        importlib.import_module("torchft_peer")  # before the clock starts
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = Gpt(384, 6, 6)

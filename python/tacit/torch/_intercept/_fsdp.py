@@ -118,7 +118,7 @@ def confine(training: Training) -> None:
     wraps(fsdp, "register_fsdp_forward_method")(register_forward_method)
 
     for path, name in _ENTRY_POINTS:
-        with contextlib.suppress(ImportError, AttributeError):  # they differ between releases
+        with contextlib.suppress(ImportError, AttributeError):  # a release may drop a private one
             wraps(importlib.import_module(path), name)(apply)
 
     @wraps(fsdp.FullyShardedDataParallel, "__init__")

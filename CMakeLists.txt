@@ -22,9 +22,11 @@ if(CCACHE)
   # Share objects between checkouts and between presets. A cached object replays its warnings, and scripts/test fails on
   # those, so -Werror need not be part of the cache key.
   set(ccache_settings CCACHE_BASEDIR=${PROJECT_SOURCE_DIR} CCACHE_NOHASHDIR=1 CCACHE_IGNOREOPTIONS=-Werror)
+  set(sloppiness locale)  # Python sets LC_CTYPE in the C locale, so a build by pip would otherwise share no objects
   if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")  # required to cache sources that use a precompiled header
-    list(APPEND ccache_settings CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime)
+    string(APPEND sloppiness ,pch_defines,time_macros,include_file_mtime,include_file_ctime)
   endif()
+  list(APPEND ccache_settings CCACHE_SLOPPINESS=${sloppiness})
   set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env ${ccache_settings} ${CCACHE})
 endif()
 

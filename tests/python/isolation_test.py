@@ -15,7 +15,6 @@ import torch.distributed as dist
 import job
 import launch
 from capabilities_test import CAP_SETUID, capabilities
-from tacit.torch._job._store import STORE_OPTIONS
 from training import rank
 
 pytestmark = [
@@ -82,7 +81,7 @@ def can_listen_on_ipv6(port):
 def attack_store():
     port = int(os.environ["MASTER_PORT"])
     assert not as_user("nobody", can_listen_on_ipv6, port)
-    store = dist.TCPStore("127.0.0.1", port, **STORE_OPTIONS)
+    store = dist.TCPStore("127.0.0.1", port)
     store.set("secret", "weights")
     for user, is_allowed in ("nobody", False), ("root", True):
         key = f"{user} on rank {rank()}"

@@ -438,7 +438,9 @@ def train_behind_firewalls(root):
         third.kill()
         holds[1].unlink()
         third = start(3, "--join", first.invitation())
-        assert all("copying saved.pt" in one.finish() for one in (second, third))
+        for machine in second, third:
+            machine.finish()
+            assert (machine.directory / "saved.pt").exists()
         output = first.finish()
     assert "forwards the traffic between host2 and host3" in output
     assert re.findall(r"epoch (\d):", output) == list("01234")

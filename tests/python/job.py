@@ -15,6 +15,7 @@ import json
 import os
 import pathlib
 import shlex
+import select
 import signal
 import socket
 import subprocess
@@ -170,7 +171,7 @@ def run_worker(connection):
     """Run as the rank whose proxy is connected, and exit if the proxy does."""
     request, outputs, _, _ = socket.recv_fds(connection, 1 << 20, 2)
     while not request.endswith(b"\n"):
-        request += connection.recv(1 << 20)
+        request += connection.recv(1 << 20) or os._exit(0)  # the proxy has been killed
     environment, directory = json.loads(request)
     for output, number in zip(outputs, (1, 2)):
         os.dup2(output, number)
@@ -181,6 +182,8 @@ def run_worker(connection):
     # spins on.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     exit_with_peer(connection)
+    if select.select([connection], [], [], 0)[0]:  # it has closed before that call
+        os._exit(0)
     faulthandler.dump_traceback_later(TIMEOUT_S - 10)  # shows where a rank hangs
     try:
         files = pathlib.Path(os.environ["TACIT_TEST_FILES"])

@@ -46,7 +46,7 @@ add_dependencies(tacit_tests tacit_cli golden_node external_loop_node)
 # A test without a label belongs to the default tier. A label names the stage of `scripts/test --full` that runs the test.
 set(convergence_tests Bands* Reproduce* Figure1.* GossipAga.* Adpsgd.*)
 set(chaos_tests CrashRecovery.TwentyRandomKills* ElasticJob.EvictedRankRejoins)
-set(namespaces_tests Hosts.* Trace.AlignsDifferentClocks)
+set(namespaces_tests SocketTuning.CanBeDisabled SocketTuning.ReplacesCubicOnShortPaths Hosts.* Trace.AlignsDifferentClocks)
 set(libtorch_tests Golden/TorchModels.* ModelTasks.* ModelSizes.* StepTimes.* NeuralExperiments.*
   Unequal.OverlappedGradients* Unequal.RejectsFractionalBatches*
   Registry/Tasks.*/fnn3 Registry/Tasks.*/cnn Registry/Tasks.*/convnet Registry/Tasks.*/resnet20

@@ -127,7 +127,7 @@ TEST_F(Mirrors, MoveFilesBackWithoutOverwritingAny) {
   paths().move_back(aside_);
   EXPECT_EQ(try_read_file(root_ / "model"), "own");
   EXPECT_EQ(try_read_file(base_ / ".tacit-old2/out/model"), "first");
-  EXPECT_FALSE(exists(aside_));
+  EXPECT_TRUE(is_empty(aside_));
   EXPECT_THAT(error_of([&] { paths().move_back(root_); }), HasSubstr("is not a directory to which"));
 }
 

@@ -41,7 +41,7 @@ TEST_P(EveryRecipe, IsBitwiseIdenticalAcrossBackends) {
 }
 
 TEST_P(EveryRecipe, EqualsPlainTrainingOnOneNode) {
-  const Recipe recipe = load_recipe(GetParam());
+  const Recipe recipe = parse_recipe(shortened_recipe(GetParam()));
   const Method method = make_method(recipe);
   if (recipe.group_size > 1 || method.outer->num_buffers > 0)
     GTEST_SKIP() << "an outer optimizer also affects a single node";

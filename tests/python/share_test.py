@@ -278,6 +278,20 @@ def test_a_restart_needs_no_intervention_if_each_machine_saves_and_logs(tmp_path
     assert [version_in(tmp_path / f"b/.tacit-old{number}") for number in (1, 2)] == [1, 2]
 
 
+def test_keeping_the_first_machines_files_moves_own_copies_of_a_deleted_checkpoint(tmp_path):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+        request_save(second, 1)
+        job.wait_until(lambda: version_in(second.directory))
+    create(tmp_path, {"a/out/config": "", "b/out/own": "", "b/out/step-2/rank-1": ""})
+    for part in PARTS:
+        (tmp_path / "a/out" / part).unlink()
+    run_printed(refuse(tmp_path, "ab")[1])
+    copy(tmp_path, "ab", "--share=out")
+    assert sorted(os.listdir(tmp_path / "b/out")) == ["config", "own", "train.log"]
+    assert version_in(tmp_path / "b/.tacit-old1") == 1
+
+
 def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tmp_path):
     flags = ["--share=out", "--min-nodes=2", "--max-restarts=1"]
     with machines(tmp_path, "abc", flags, save_on_request) as (first, second, third):
@@ -303,7 +317,7 @@ def test_a_replacement_downloads_the_checkpoint_and_joins_after_the_next_save(tm
                 assert re.findall(r"resumed from (\d)", one.finish()) == ["2"]
     for one in first, second:
         assert "to replace the lost machines" in one.output
-        assert not re.search("failed:|exited with|is lost, start|has stopped", one.output)
+        assert not re.search("failed:|exited with|a new job here|has stopped", one.output)
 
 
 def resume_from_the_newest():

@@ -67,7 +67,7 @@ TEST_P(ElasticRecipes, SurvivesFailuresAndJoinsAndReplaysExactly) {
     changes += first.changes.size();
     EXPECT_EQ(first.summary.last.step, 60);
     EXPECT_TRUE(std::isfinite(first.summary.last.loss));
-    if (make_method(load_recipe(GetParam())).keeps_models_equal()) {
+    if (make_method(parse_recipe(shortened_recipe(GetParam()))).keeps_models_equal()) {
       EXPECT_LT(first.summary.last.consensus, 1e-9);
     }
     const Outcome replayed = run_elastic(

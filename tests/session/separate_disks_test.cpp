@@ -88,7 +88,7 @@ TEST_F(SeparateDisks, SkipsCheckpointThatOneRankCannotWrite) {
               testing::ElementsAre(testing::HasSubstr("no checkpoint of step 20: rank 1 could not write")));
   for (int rank = 0; rank < 3; ++rank) {
     EXPECT_TRUE(fs::exists(saved(rank, 10) / "committed"));
-    EXPECT_FALSE(fs::exists(saved(rank, 20)));
+    EXPECT_EQ(fs::exists(saved(rank, 20)), rank == 1) << "only what tacit has not written remains";
     EXPECT_TRUE(fs::exists(saved(rank, 30) / "committed"));
   }
 }

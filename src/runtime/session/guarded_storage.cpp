@@ -110,7 +110,7 @@ bool GuardedStorage::accepts_update(const UpdateNorm& norm) {
     warned_of_no_updates_ = true;
     context_.warnings.push_back(fmt::format(
         "the parameters of rank {} have not changed in {} steps. tacit synchronizes the tensors it "
-        "was given, so update them in place (`w -= ...`, not `w = w - ...`)",
+        "was given, so update them in place (`w -= ...`, not `w = w - ...`). Or all gradients are zero",
         context_.backend.first_rank(), progress.batches()));
   }
   return true;

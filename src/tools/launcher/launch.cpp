@@ -28,7 +28,10 @@ class Launcher {
       }
       if (stop_signal_ != 0) return finish(128 + stop_signal_);
       failure = run_ranks(*roster);
-      if (handle_signals(nullptr)) return finish(failure ? failure->code : 128 + stop_signal_);
+      if (handle_signals(nullptr)) {
+        if (restarts > 0) repeat_recovery();  // the user may be ending a series of failures
+        return finish(failure ? failure->code : 128 + stop_signal_);
+      }
       if (!failure) return finish(0);
       const int max_restarts = roster->options.max_restarts;
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
@@ -39,8 +42,11 @@ class Launcher {
         return finish(1);
       }
       const bool is_final = failure->is_permanent || spent == max_restarts || state.stop;
-      if (is_final || !(settings_.is_first || state.is_restart_planned)) offer_recovery();
-      if (is_final) return finish(failure->code);
+      if (is_final) {
+        repeat_recovery();
+        return finish(failure->code);
+      }
+      if (!settings_.is_first && !state.is_restart_planned) offer_recovery();
       output_.log(restarts < max_restarts
                       ? fmt::format("restarting (restart {} of {})", restarts + 1, max_restarts)
                       : "this machine has no restarts left, and waits in case the whole job restarts");
@@ -69,6 +75,12 @@ class Launcher {
     const std::string checkpoint = gateway_.poll().checkpoint;
     if (checkpoint.empty() || std::exchange(offered_checkpoint_, checkpoint) == checkpoint) return;
     output_.log(fmt::format("the mirror has the checkpoint of {}. {}", checkpoint, settings_.recovery_hint));
+  }
+
+  // Ends the output with the commands, which the script's errors may have buried.
+  void repeat_recovery() {
+    offered_checkpoint_.clear();
+    offer_recovery();
   }
 
   // Returns the failure, if there is one.

@@ -13,7 +13,8 @@ from .._sync._comparison import are_close, learning_rates
 
 _SHARE_HINT = (
     "The machines share no files, so pass --share with the checkpoint's file or directory, which "
-    "copies it from the first machine"
+    "copies it from the first machine. --share does not remove a checkpoint that only another "
+    "machine has, so move such a file away, or copy it to the first machine"
 )
 
 

@@ -151,7 +151,10 @@ class Status:
     def _summarize(self) -> str:
         assert self._samples is not None
         steps = self._origin.steps + self._samples[1].pace.steps
-        return f"in total, {steps:,} steps took {self._describe(*self._samples)}"
+        latest = self._samples[1]
+        # After a failure, the launcher names the mirror's checkpoint, which may be newer by then.
+        mirror = "" if latest.machine.checkpoint else self._describe_mirror(latest)
+        return f"in total, {steps:,} steps took {self._describe(*self._samples)}{mirror}"
 
     def _take_sample(self) -> None:
         network = self._collectives.network
@@ -184,7 +187,7 @@ class Status:
             if reported and latest and latest.pace.steps > reported.pace.steps:
                 step = self._resumed_steps + self._origin.steps + latest.pace.steps
                 count = latest.pace.steps - reported.pace.steps
-                text = self._describe(reported, latest)
+                text = self._describe(reported, latest) + self._describe_mirror(latest)
                 display(f"step {step:,}: the last {count:,} took {text}")
                 reported = latest
             elif self._pace.steps == steps:
@@ -216,10 +219,19 @@ class Status:
         share = f", {100 * sent / ddp:.3g}% of DDP's traffic" if ddp else ""
         if share and self._has_sent_checkpoint:
             share += ", including any checkpoints"
-        checkpoint = end.machine.checkpoint
-        mirror = f". The mirror has the checkpoint of {checkpoint}" if checkpoint else ""
         return (
             f"{pace.time_s / pace.steps:.3g} s each. {sender} sent {sent / 1e6:,.2f} MB at "
             f"{8e-6 * sent / (end.taken_s - begin.taken_s):.3g} Mbit/s{share}. It waited "
-            f"{describe_waits(pace, others)}. Now {end.traffic.plan}{mirror}"
+            f"{describe_waits(pace, others)}. Now {end.traffic.plan}"
+        )
+
+    def _describe_mirror(self, sample: _Sample) -> str:
+        network = self._collectives.network
+        if not network.settings.share or len(network.machines) == 1:
+            return ""
+        if sample.machine.checkpoint:
+            return f". The mirror has the checkpoint of {sample.machine.checkpoint}"
+        return (
+            ". The mirror has no checkpoint yet: a save counts once training has continued, and its "
+            "files have not changed for two seconds"
         )

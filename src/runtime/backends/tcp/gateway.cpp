@@ -244,6 +244,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
 
   // A machine that waits to replace a lost one stops alone.
   void on_conflict(const std::string& text) {
+    if (state_.stop) return;  // all machines print the same choices
     const LauncherMessage message{LauncherMessage::Kind::conflict, text};
     state_.roster&& is_connected() ? send(message) : on_message(message);
   }

@@ -58,6 +58,26 @@ std::optional<Entry> ConflictFinder::find_newer_file(const SharedPaths& paths,
   return std::nullopt;
 }
 
+Manifest ConflictFinder::find_abandoned_files() const {
+  std::vector<Manifest> once_shared = {ledger_.copies};
+  for (const auto version : {Mirror::Version::latest, Mirror::Version::previous})
+    once_shared.push_back(mirror_.checkpoint(version).value_or(Checkpoint()).files);
+  std::set<std::filesystem::path> directories;
+  for (const Entry& file : without_logs(offer_.files)) {
+    const std::filesystem::path& root = settings_.roots[file.root];
+    for (std::filesystem::path name = file.name; !name.empty(); name = name.parent_path())
+      directories.insert((root / name).parent_path());
+  }
+  Manifest files = without_logs(scan(settings_.roots));
+  std::erase_if(files, [&](const Entry& file) {
+    if (file.is_root_link() || find_path(offer_.files, file)) return true;
+    const bool was_shared =
+        std::ranges::any_of(once_shared, [&](const Manifest& earlier) { return find_path(earlier, file); });
+    return !was_shared && !file.name.empty() && directories.contains(file.path(settings_.roots).parent_path());
+  });
+  return files;
+}
+
 bool survives_in_paths(const Checkpoint& checkpoint, const Roots& roots, const std::stop_token& stop) {
   Manifest files = without_logs(scan(roots));
   reuse_digests(files, checkpoint.files);
@@ -70,7 +90,7 @@ bool survives_in_paths(const Checkpoint& checkpoint, const Roots& roots, const s
 
 std::string describe_retirement(const Checkpoint& checkpoint, const ShareSettings& settings) {
   return fmt::format(
-      "the job continues without this machine's checkpoint of {}. Until the script has saved twice, this "
+      "the job will start without this machine's checkpoint of {}. Until the script has saved twice, this "
       "command restores it:\n  {}",
       checkpoint.time(), settings.restore_command({"--previous"}));
 }

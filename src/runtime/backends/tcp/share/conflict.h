@@ -23,6 +23,9 @@ class ConflictFinder {
   // may save its own copy, or write its own log.
   [[nodiscard]] std::optional<Entry> find_newer_file(const SharedPaths& paths,
                                                      const Manifest& outdated) const;
+  // Returns the files that only this machine has, but that belong to checkpoints which the first machine does
+  // not have: it has once had a file of that name, or it has no file in that directory.
+  [[nodiscard]] Manifest find_abandoned_files() const;
 
  private:
   const ShareSettings& settings_;

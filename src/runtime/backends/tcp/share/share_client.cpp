@@ -65,6 +65,7 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
   Mirror mirror(settings_, stop);
   mirror.take_choice();  // which would have counted only on the first machine
   const ConflictFinder finder(settings_, mirror, offer, stop);
+  const Manifest abandoned = offer.is_chosen ? finder.find_abandoned_files() : Manifest();
   if (const auto lost = offer.is_chosen ? finder.find_lost_checkpoint() : std::nullopt) {
     callbacks_.notify(describe_retirement(*lost, settings_));
     mirror.retire_latest();
@@ -85,6 +86,7 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
                     *conflict, offer.keep_command));
     return false;
   }
+  paths.set_aside(abandoned);
   paths.install(offer.files, outdated, offer.save.source, [&](const Manifest& needed) {
     download(server, mirror, needed, "copying " + settings_.names);
   });

@@ -28,6 +28,8 @@ class SharedPaths {
   // Writes the `outdated` entries of the first machine's `files`, and clears away tacit's copies of any
   // other files. `source` identifies the first machine.
   void install(const Manifest& files, const Manifest& outdated, std::uint64_t source, const Fetch& fetch);
+  // Moves files aside that have no replacement, and removes the directories that become empty.
+  void set_aside(const Manifest& files);
   // Returns to a checkpoint of the mirror, and moves aside the parts of later ones.
   void restore(const Checkpoint& checkpoint);
   // Returns the files that have been moved to an aside directory to their former places.

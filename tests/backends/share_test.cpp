@@ -45,8 +45,7 @@ class Mirrors : public testing::Test {
   void update(const Manifest& files, const Manifest& local_files = {}) {
     mirror_.reserve(files, {});
     download(files);
-    Save save = find_last_save(files, 1);
-    save.source = source;
+    Save save{.source = source, .files = files, .min_bytes = 1};
     save.follow({});
     mirror_.commit({files, save, local_files});
     mirror_.collect({});
@@ -58,7 +57,7 @@ class Mirrors : public testing::Test {
 
   void install(const Manifest& files) {
     validate(files, {root_});
-    paths().install(files, paths().find_outdated(files), source,
+    paths().install(files, paths().find_outdated(files), Save{.source = source},
                     [this](const Manifest& outdated) { download(outdated); });
   }
 
@@ -156,6 +155,9 @@ TEST_F(Mirrors, BelongToTheirUserAlone) {
   const std::filesystem::path foreign = geteuid() == 0 ? base_ / "link" : "/usr";
   for (const std::filesystem::path& path : {base_ / "link", foreign})
     EXPECT_THAT(error_of([&] { Mirror{settings_with(path)}; }), HasSubstr("belongs to another user"));
+  create_directory(base_ / "public");
+  permissions(base_ / "public", std::filesystem::perms::all);
+  EXPECT_THAT(error_of([&] { Mirror{settings_with(base_ / "public/mirror")}; }), HasSubstr("could replace"));
 }
 
 TEST_F(Mirrors, ResumeAnInterruptedDownload) {

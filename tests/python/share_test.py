@@ -129,6 +129,14 @@ def test_a_start_copies_links_to_directories(tmp_path, path):
     assert {name: (out / name / "weights").read_text() for name in names} == expected
 
 
+def test_a_start_writes_through_a_link_that_all_machines_have(tmp_path):
+    create(tmp_path, {"a/run/model": "1", "b/run/own": "2"})
+    for name in "ab":
+        (tmp_path / name / "out").symlink_to("run")
+    copy(tmp_path, "ab", "--share=out")
+    assert sorted(os.listdir(tmp_path / "b/out")) == ["model", "own"]
+
+
 def test_a_start_fails_if_a_machine_cannot_store_the_files(tmp_path):
     create(tmp_path, {"a/out/model": "1", "b/out": "a file"})
     with machines(tmp_path, "ab", ["--share=out"], do_nothing) as started:
@@ -245,16 +253,55 @@ def test_a_lost_checkpoint_stops_the_start_until_the_user_chooses(tmp_path, lost
         assert mirrored_version(tmp_path / "b", "--previous") == 1
 
 
-def test_a_replacement_with_another_runs_checkpoint_does_not_mirror_over_it(tmp_path):
+def test_a_replacement_with_a_conflict_stops_alone(tmp_path):
     with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
         request_save(first, 9, second)
     with machines(tmp_path, "cd", ["--share=out"], save_on_request) as (first, second):
         request_save(first, 1, second)
-        with launch.start(tmp_path / "b", [f"--join={first.invitation()}"], do_nothing) as new:
-            assert "from which the running job does not descend" in new.finish(2)
+        create(tmp_path / "e/out", {"model": "newer"})
+        for name in "be":
+            with launch.start(tmp_path / name, [f"--join={first.invitation()}"], do_nothing) as new:
+                assert "this machine cannot join the running job" in new.finish(2)
         (first.directory / "stop").touch()
         first.finish()
     assert mirrored_version(tmp_path / "b") == 9
+
+
+@pytest.mark.parametrize("loss", ["one file", "all but the data", "the last save"])
+def test_newer_files_do_not_hide_a_lost_checkpoint(tmp_path, loss):
+    data = {"data": 1_000_000 * "d"}
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        create(tmp_path / "a/out", data)
+        request_save(first, 1, second)
+        shutil.copytree(tmp_path / "a", tmp_path / "backup")
+        request_save(first, 2, second)
+    copy(tmp_path, "ab", "--share=out")
+    create(tmp_path / "b/out", {"shard-1": 1_000_000 * "s"})
+    if loss == "one file":
+        (tmp_path / "a/out/model").unlink()
+    else:
+        shutil.rmtree(tmp_path / "a")
+        if loss == "the last save":
+            (tmp_path / "backup").rename(tmp_path / "a")
+        else:
+            create(tmp_path / "a/out", data)
+    for part in PARTS:
+        (tmp_path / "b/out" / part).unlink()
+    takeover_flags = run_printed(refuse(tmp_path, "ab")[0])
+    assert version_in(tmp_path / ("b" if takeover_flags else "a")) == 2
+
+
+def test_a_new_job_does_not_mirror_a_save_that_may_be_torn(tmp_path):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+    create(tmp_path / "a/out", {"model": "2 model " + 90_000 * "x"})
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        first.wait_for("have changed since the complete checkpoint")
+        second.wait_for("resumed from None")
+        create(tmp_path / "a/out", {"sample.png": "not a save"})
+        time.sleep(4)  # twice as long as a checkpoint needs to settle
+        request_save(first, 3, second)
+    assert mirrored_version(tmp_path / "b", "--previous") == 1
 
 
 def save_on_each_machine():

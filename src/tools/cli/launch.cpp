@@ -226,12 +226,14 @@ std::string first_machine_command(const LaunchFlags& flags, const tcp::JobOption
 std::string recovery_hint(const LaunchFlags& flags, tcp::JobOptions options,
                           const launch::Settings& settings) {
   const std::string restore = tcp::ShareSettings(options.share).restore_command();
-  std::string hint = "If the script cannot load a later save, stop the job, and run this on each machine:\n  " + restore;
+  std::string hint =
+      "If the script cannot load a later save, stop the job, and run this on each machine:\n  " + restore;
   if (settings.is_first) return hint;
   --options.machines;
   options.min_machines = std::min(options.min_machines, options.machines);
-  return fmt::format("{}\nOnly if you cannot start the job on the first machine again, start a new job here:\n  {} && {}", hint, restore,
-                     first_machine_command(flags, options, settings.first.port));
+  return fmt::format(
+      "{}\nOnly if you cannot start the job on the first machine again, start a new job here:\n  {} && {}",
+      hint, restore, first_machine_command(flags, options, settings.first.port));
 }
 
 // Prints a command without the secret in its arguments, which all local users could read.

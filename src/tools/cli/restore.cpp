@@ -45,7 +45,7 @@ void restore_checkpoint(const tcp::ShareSettings& settings, tcp::Mirror& mirror,
 
 void keep_files(const tcp::ShareSettings& settings, tcp::Mirror& mirror) {
   const auto latest = mirror.checkpoint(MirrorVersion::latest);
-  if (latest && !tcp::survives_in_paths(*latest, settings.roots, {})) {
+  if (latest && !tcp::survives_in_paths(*latest, mirror, settings.roots, {})) {
     print_notice(tcp::describe_retirement(*latest, settings));
     mirror.retire_latest();
   }
@@ -64,6 +64,7 @@ void restore(const RestoreFlags& flags) {
     print_notice("waiting for a job that is using the mirror; stop its launcher");
   tcp::Mirror mirror(settings);
   if (flags.keeps_files) return keep_files(settings, mirror);
+  mirror.take_choice();  // which was for other files
   if (flags.aside.empty()) return restore_checkpoint(settings, mirror, flags.is_previous);
   tcp::SharedPaths(settings, mirror, print_notice).move_back(tcp::make_roots({flags.aside}).front());
   fmt::print("Moved the files of {} back\n", flags.aside);

@@ -1,6 +1,7 @@
 #include "backends/tcp/share/checkpoint.h"
 
 #include <algorithm>
+#include <map>
 
 #include "base/system.h"
 
@@ -19,28 +20,24 @@ void Save::follow(const Save& earlier) {
   history.push_back(make_id());
 }
 
-Save find_last_save(const Manifest& files, std::uint64_t min_bytes) {
-  Save save{.min_bytes = min_bytes};
-  Manifest newest_first = without_logs(files);
-  std::ranges::sort(newest_first, std::greater(), &Entry::modified_ns);
-  std::uint64_t size = 0;
-  for (const Entry& file : newest_first) {
-    save.time_ns = file.modified_ns;
-    size += file.size;
-    if (size >= min_bytes) break;
-  }
-  return save;
-}
-
+// A later save must be comparable to what is missing, so that a few new images do not pass for one.
 bool Checkpoint::survives_in(const Manifest& others) const {
-  Manifest last_save = files;
-  std::erase_if(last_save, [this](const Entry& file) { return file.modified_ns < save.time_ns; });
-  const std::set<std::string> saved = contents_of(last_save);
-  Manifest surviving = without_logs(others);
-  std::erase_if(surviving, [&](const Entry& file) {
-    return file.modified_ns <= save.time_ns && !saved.contains(file.digest);
+  const std::set<std::string> present = contents_of(others);
+  std::map<std::uint32_t, std::uint64_t> missing_bytes;  // by root
+  for (const Entry& file : save.files) {
+    if (!present.contains(file.digest)) missing_bytes[file.root] += file.size;
+  }
+  const std::set<std::string> known = contents_of(files);
+  const std::int64_t saved_ns = modified_ns(save.files);
+  std::map<std::uint32_t, std::uint64_t> later_bytes;
+  for (const Entry& file : without_logs(others)) {
+    if (file.modified_ns >= saved_ns && !known.contains(file.digest) && !find_path(local_files, file))
+      later_bytes[file.root] += file.size;
+  }
+  return std::ranges::all_of(missing_bytes, [&](const auto& part) {
+    const auto [root, missing] = part;
+    return missing < save.min_bytes || later_bytes[root] >= std::max(save.min_bytes, missing / 2);
   });
-  return size_of(surviving) >= save.min_bytes;
 }
 
 }  // namespace tacit::tcp

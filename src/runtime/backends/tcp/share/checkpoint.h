@@ -12,7 +12,7 @@ std::uint64_t make_id();
 struct Save {
   std::uint64_t source = 0;                 // the ID of the mirror of the machine whose script has saved
   std::vector<std::uint64_t> history = {};  // the IDs of the saves that this one replaces, and then its own
-  std::int64_t time_ns = 0;                 // by that machine's clock; older files belong to earlier saves
+  Manifest files = {};                      // that it has written, not counting logs
   std::uint64_t min_bytes = 0;              // that any save of this model changes
 
   // Returns 0 if there has been no save.
@@ -23,19 +23,16 @@ struct Save {
   // Gives this save a new ID, and makes it the successor of `earlier`.
   void follow(const Save& earlier);
 
-  auto fields() { return std::tie(source, history, time_ns, min_bytes); }
+  auto fields() { return std::tie(source, history, files, min_bytes); }
 };
-
-// Returns a save without a history, which consists of the newest `min_bytes` of the files.
-Save find_last_save(const Manifest& files, std::uint64_t min_bytes);
 
 struct Checkpoint {
   Manifest files;  // all of the first machine's
   Save save;
   Manifest local_files = {};  // that only this machine had at the time, such as a rank's random state
 
-  // Returns whether `others` include the checkpoint's last save or a later one, which may be torn. Those
-  // without a digest count only as parts of a later save.
+  // Returns whether each root of `others` has its part of the last save, or else a later save, which may be
+  // torn. A file without a digest counts only as a part of a later save.
   [[nodiscard]] bool survives_in(const Manifest& others) const;
   [[nodiscard]] std::string time() const { return format_time(modified_ns(files)); }
 

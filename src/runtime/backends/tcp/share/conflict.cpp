@@ -73,24 +73,34 @@ Manifest ConflictFinder::find_abandoned_files() const {
     if (file.is_root_link() || find_path(offer_.files, file)) return true;
     const bool was_shared =
         std::ranges::any_of(once_shared, [&](const Manifest& earlier) { return find_path(earlier, file); });
-    return !was_shared && !file.name.empty() && directories.contains(file.path(settings_.roots).parent_path());
+    return !was_shared && !file.name.empty() &&
+           directories.contains(file.path(settings_.roots).parent_path());
   });
   return files;
 }
 
-bool survives_in_paths(const Checkpoint& checkpoint, const Roots& roots, const std::stop_token& stop) {
+bool survives_in_paths(const Checkpoint& checkpoint, Mirror& mirror, const Roots& roots,
+                       const std::stop_token& stop) {
   Manifest files = without_logs(scan(roots));
+  if (checkpoint.save.source != mirror.id()) {  // this machine's own shards are no save without the first's
+    const Manifest copies = mirror.ledger().copies;
+    std::erase_if(files, [&](const Entry& file) {
+      return !find_path(checkpoint.files, file) && !find_path(copies, file);
+    });
+  }
   reuse_digests(files, checkpoint.files);
-  if (checkpoint.survives_in(files)) return true;
-  for (Entry& file : files) {  // a copy may have changed their times
-    if (file.is_file() && file.digest.empty()) file.digest = digest_of(file.path(roots), file.size, stop);
+  std::set<std::uint64_t> sizes;
+  for (const Entry& file : checkpoint.files) sizes.insert(file.size);
+  for (Entry& file : files) {  // it may be a known file with another name or time
+    if (file.is_file() && file.digest.empty() && sizes.contains(file.size))
+      file.digest = digest_of(file.path(roots), file.size, stop);
   }
   return checkpoint.survives_in(files);
 }
 
 std::string describe_retirement(const Checkpoint& checkpoint, const ShareSettings& settings) {
   return fmt::format(
-      "the job will start without this machine's checkpoint of {}. Until the script has saved twice, this "
+      "the job will start without this machine's checkpoint of {}. Until the script saves again, this "
       "command restores it:\n  {}",
       checkpoint.time(), settings.restore_command({"--previous"}));
 }

@@ -37,7 +37,8 @@ class ConflictFinder {
 };
 
 // Returns whether this machine's shared paths have a checkpoint of its mirror, or a later save.
-bool survives_in_paths(const Checkpoint& checkpoint, const Roots& roots, const std::stop_token& stop);
+bool survives_in_paths(const Checkpoint& checkpoint, Mirror& mirror, const Roots& roots,
+                       const std::stop_token& stop);
 
 // Returns the message for a checkpoint that the user has chosen to leave behind.
 std::string describe_retirement(const Checkpoint& checkpoint, const ShareSettings& settings);

@@ -54,7 +54,7 @@ class Scanner {
     if (error) return;
     if (fs::is_symlink(path, error) && parents_.empty()) {
       if (target.parent_path() == fs::canonical(path.parent_path(), error))
-        files_.push_back({root_, "", "."});
+        files_.push_back({root_, "", is_plain_name(target.filename()) ? target.filename() : "."});
     } else if (fs::is_symlink(path, error)) {
       const std::string link = target.lexically_relative(parents_.front());
       struct stat status {};

@@ -15,7 +15,7 @@ namespace tacit::tcp {
 using Roots = std::vector<std::filesystem::path>;
 
 // A file, or a symbolic link to a directory of the same root. An entry with a `link` but no `name` states
-// that the root is itself a link to a directory beside it, such as `latest`.
+// that the root is itself a link, such as `latest`, to the directory of that name beside it.
 struct Entry {
   std::uint32_t root = 0;
   std::string name;       // relative to the root, or empty for the root

@@ -21,11 +21,26 @@ namespace fs = std::filesystem;
 
 constexpr const char* relocation_hint = "TACIT_MIRROR selects another directory";
 
+// Returns whether another user could replace what is in a directory. Trusts the owner's group.
+bool is_open_to_others(const fs::path& directory) {
+  const auto is_trusted = [](const struct stat& status) {
+    return status.st_uid == geteuid() || status.st_uid == 0;
+  };
+  struct stat link {};
+  struct stat status {};
+  if (lstat(directory.c_str(), &link) != 0 || stat(directory.c_str(), &status) != 0) return true;
+  return !is_trusted(link) || !is_trusted(status) || (status.st_mode & (S_IWOTH | S_ISVTX)) == S_IWOTH;
+}
+
 // Its name is predictable, and its parent may be a directory like /tmp. Another user who could write to it
 // could redirect tacit's writes, or supply the checkpoint that the script loads.
 fs::path create_private_directory(fs::path directory) {
   std::error_code error;
-  fs::create_directories(directory.parent_path(), error);
+  const fs::path parent = directory.parent_path();
+  if (fs::create_directories(parent, error))
+    fs::permissions(parent, fs::perms::others_write, fs::perm_options::remove, error);
+  if (!error && is_open_to_others(parent))
+    fail<ErrorKind::io>("another user could replace a mirror in {}; {}", parent.string(), relocation_hint);
   if (!error && mkdir(directory.c_str(), S_IRWXU) != 0 && errno != EEXIST)
     error.assign(errno, std::generic_category());
   if (error)

@@ -9,11 +9,11 @@
 
 namespace tacit::tcp {
 
-// What a machine remembers of its last start under another machine.
+// What a machine remembers of its last start.
 struct Ledger {
-  std::uint64_t source = 0;  // the ID of that machine's mirror
-  std::uint64_t known_save =
-      0;                 // in this machine's mirror, which that start has found to be replaced or kept
+  std::uint64_t source = 0;  // the ID of the first machine's mirror
+  // The save in this machine's mirror, if the first machine had its files without knowing its history.
+  std::uint64_t known_save = 0;
   Manifest copies = {};  // that tacit has written to the shared paths, with their times on this disk
 
   auto fields() { return std::tie(source, known_save, copies); }

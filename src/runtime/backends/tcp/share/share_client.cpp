@@ -64,11 +64,14 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
   const Offer offer = request(server, {.kind = ShareRequest::current_files});
   Mirror mirror(settings_, stop);
   mirror.take_choice();  // which would have counted only on the first machine
-  const ConflictFinder finder(settings_, mirror, offer, stop);
-  const Manifest abandoned = offer.is_chosen ? finder.find_abandoned_files() : Manifest();
-  if (const auto lost = offer.is_chosen ? finder.find_lost_checkpoint() : std::nullopt) {
-    callbacks_.notify(describe_retirement(*lost, settings_));
-    mirror.retire_latest();
+  Manifest abandoned;
+  if (offer.is_chosen) {
+    const ConflictFinder finder(settings_, mirror, offer, stop);
+    abandoned = finder.find_abandoned_files();
+    if (const auto lost = finder.find_lost_checkpoint()) {
+      callbacks_.notify(describe_retirement(*lost, settings_));
+      mirror.retire_latest();
+    }
   }
 
   SharedPaths paths(settings_, mirror, callbacks_.notify, stop);
@@ -79,15 +82,15 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
                                   file.path(settings_.roots).string()));
     return true;
   });
-  if (const auto conflict = offer.is_chosen ? std::nullopt : find_conflict(finder, paths, outdated, stop)) {
-    callbacks_.on_conflict(
-        fmt::format("{}\nTo continue from the first machine's files instead, run this on the "
-                    "first machine, and start the job again:\n  {}",
-                    *conflict, offer.keep_command));
+  if (const auto conflict = offer.is_chosen ? std::nullopt : find_conflict(mirror, offer, outdated, stop)) {
+    callbacks_.on_conflict(fmt::format(
+        "the job has not started, because {} has {}.\nTo continue from there, {}\nTo continue from the first "
+        "machine's files instead, run this on the first machine, and start the job again:\n  {}",
+        host_name(), conflict->problem, conflict->takeover, offer.keep_command));
     return false;
   }
   paths.set_aside(abandoned);
-  paths.install(offer.files, outdated, offer.save.source, [&](const Manifest& needed) {
+  paths.install(offer.files, outdated, offer.save, [&](const Manifest& needed) {
     download(server, mirror, needed, "copying " + settings_.names);
   });
 
@@ -107,52 +110,78 @@ bool ShareClient::is_being_written(const Entry& file, const Manifest& earlier) c
   return !has_same_status(*before, *now) || has_writer(file.path(settings_.roots));
 }
 
-std::optional<std::string> ShareClient::find_conflict(const ConflictFinder& finder, const SharedPaths& paths,
-                                                      const Manifest& outdated,
-                                                      const std::stop_token& stop) const {
-  const auto describe = [this](const Entry& file) {
-    return fmt::format("{} of {}", file.path(settings_.roots).string(), format_time(file.modified_ns));
+std::optional<ShareClient::Conflict> ShareClient::find_conflict(Mirror& mirror, const Offer& offer,
+                                                                const Manifest& outdated,
+                                                                const std::stop_token& stop) const {
+  const ConflictFinder finder(settings_, mirror, offer, stop);
+  const SharedPaths paths(settings_, mirror, callbacks_.notify, stop);
+  const auto about_file = [this](const Entry& file, const char* reason) {
+    const std::filesystem::path path = file.path(settings_.roots);
+    return Conflict{fmt::format("{} of {}, which {}", path.string(), format_time(file.modified_ns), reason),
+                    path, ""};
   };
-  std::string problem;
-  std::string command = "cd " + shell_quote(settings_.directory);
+  Conflict conflict;
   if (const auto checkpoint = finder.find_lost_checkpoint()) {
-    problem = fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint->time());
-    if (!survives_in_paths(*checkpoint, settings_.roots, stop)) command = settings_.restore_command();
+    conflict.problem =
+        fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint->time());
+    conflict.path = settings_.mirror;
   } else if (const auto copy = finder.find_lost_copy(paths)) {
-    problem = fmt::format("{}, which the first machine lacks", describe(*copy));
+    conflict = about_file(*copy, "the first machine lacks");
   } else if (const auto file = finder.find_newer_file(paths, outdated)) {
-    problem = fmt::format("{}, which is newer than the first machine's, and differs", describe(*file));
+    conflict = about_file(*file, "is newer than the first machine's, and differs");
   } else {
     return std::nullopt;
   }
-  if (!settings_.launch_command.empty()) command += " && " + settings_.launch_command;
-  return fmt::format(
-      "the job has not started, because {0} has {1}.\nTo continue from there, run this on {0}, which then "
-      "becomes the first machine:\n  {2}",
-      host_name(), problem, command);
+
+  const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
+  const bool must_restore = latest && !survives_in_paths(*latest, mirror, settings_.roots, stop);
+  if (settings_.launch_command.empty()) {
+    conflict.takeover = fmt::format("start the job with {} as --node-rank 0 and --master-addr", host_name());
+    conflict.takeover +=
+        must_restore ? ", after you have run this there:\n  " + settings_.restore_command() : ".";
+  } else {
+    conflict.takeover =
+        fmt::format("run this on {}, which then becomes the first machine:\n  {} && {}", host_name(),
+                    must_restore ? settings_.restore_command() : "cd " + shell_quote(settings_.directory),
+                    settings_.launch_command);
+  }
+  return conflict;
+}
+
+// On shared storage, the files that are newer than `complete_ns` may be the first machine's next save.
+bool ShareClient::may_join(Mirror& mirror, const Offer& offer, std::int64_t complete_ns,
+                           const std::stop_token& stop) const {
+  Manifest outdated = without_logs(offer.files);
+  std::erase_if(outdated, [&](const Entry& file) {
+    return has_same_content(file, settings_.roots, stop) ||
+           read_status(file, settings_.roots).value_or(Entry()).modified_ns > complete_ns;
+  });
+  const std::optional<Conflict> conflict = find_conflict(mirror, offer, outdated, stop);
+  if (!conflict) return true;
+  const std::string new_name = fmt::format("{}.{}", conflict->path.filename().string(), random_hex(2));
+  callbacks_.on_conflict(fmt::format(
+      "this machine cannot join the running job, because it has {}.\nTo join anyway, move that away, and "
+      "repeat this machine's command:\n  {}\nTo continue from there instead, stop the job, and {}",
+      conflict->problem, shell_words({"mv", conflict->path, settings_.directory / new_name}),
+      conflict->takeover));
+  return false;
 }
 
 bool ShareClient::mirror_checkpoint(const ShareConnection& server, const std::stop_token& stop) {
+  const std::int64_t request_ns = wall_clock_ns();
   const Offer offer = request(server, {.kind = ShareRequest::checkpoint, .digest = mirrored_id_});
   if (offer.files.empty()) return true;
-  const Checkpoint checkpoint{offer.files, offer.save, find_local_files(offer)};
+  const std::int64_t complete_ns = request_ns - to_duration(offer.age_s).count();
+  Checkpoint checkpoint{offer.files, offer.save, without_logs(scan(settings_.roots))};
+  std::erase_if(checkpoint.local_files, [&](const Entry& file) {
+    return file.modified_ns > complete_ns || find_path(offer.files, file);
+  });
+
   Mirror mirror(settings_, stop);
   const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
   // A machine that shares this mirror may have committed a later save meanwhile.
   if (latest && latest->save.id() != offer.save.id() && latest->save.includes(offer.save)) return true;
-  // A replacement mirrors before its first start.
-  if (const auto lost = has_started_
-                            ? std::nullopt
-                            : ConflictFinder(settings_, mirror, offer, stop).find_lost_checkpoint()) {
-    callbacks_.on_conflict(fmt::format(
-        "this machine has a complete checkpoint of {}, from which the running job does not descend.\n"
-        "To continue from there, stop that job, and run this here:\n  {}\n"
-        "To join that job instead, move this machine's mirror away, and repeat its command:\n  {}",
-        lost->time(), settings_.restore_command(),
-        shell_words(
-            {"mv", settings_.mirror, fmt::format("{}.{}", settings_.mirror.string(), random_hex(2))})));
-    return false;
-  }
+  if (!has_started_ && mirrored_id_.empty() && !may_join(mirror, offer, complete_ns, stop)) return false;
   mirror.reserve(offer.files, {});
   mirror.import_identical(offer.files);
   // A bar would disturb the script's output.
@@ -163,15 +192,6 @@ bool ShareClient::mirror_checkpoint(const ShareConnection& server, const std::st
   const std::lock_guard lock(mutex_);
   state_.checkpoint = checkpoint.time();
   return true;
-}
-
-Manifest ShareClient::find_local_files(const Offer& offer) const {
-  const std::int64_t complete_ns = wall_clock_ns() - to_duration(offer.age_s).count();
-  Manifest files = without_logs(scan(settings_.roots));
-  std::erase_if(files, [&](const Entry& file) {
-    return file.modified_ns > complete_ns || find_path(offer.files, file);
-  });
-  return files;
 }
 
 Offer ShareClient::request(const ShareConnection& server, const ShareRequest& request) const {

@@ -30,18 +30,25 @@ class ShareClient {
   [[nodiscard]] State state() const;
 
  private:
+  struct Conflict {
+    std::string problem;         // what this machine has
+    std::filesystem::path path;  // of that file, or of the mirror
+    std::string takeover;        // how to continue from this machine's files
+  };
+
   void run(const std::stop_token& stop);
   // These return false after a conflict.
   bool copy_current_files(const ShareConnection& server, const std::stop_token& stop);
   bool mirror_checkpoint(const ShareConnection& server, const std::stop_token& stop);
   // Returns whether a process is writing a file, which may be the launcher's own log. `earlier` is a scan.
   [[nodiscard]] bool is_being_written(const Entry& file, const Manifest& earlier) const;
-  // Returns the message for a conflict, if there is one.
-  [[nodiscard]] std::optional<std::string> find_conflict(const ConflictFinder& finder,
-                                                         const SharedPaths& paths, const Manifest& outdated,
-                                                         const std::stop_token& stop) const;
-  // Returns the files that this machine had when a checkpoint was complete, but the first machine had not.
-  [[nodiscard]] Manifest find_local_files(const Offer& offer) const;
+  [[nodiscard]] std::optional<Conflict> find_conflict(Mirror& mirror, const Offer& offer,
+                                                      const Manifest& outdated,
+                                                      const std::stop_token& stop) const;
+  // Checks a replacement before it mirrors, so that its conflict does not stop the running job at the
+  // restart.
+  bool may_join(Mirror& mirror, const Offer& offer, std::int64_t complete_ns,
+                const std::stop_token& stop) const;
   [[nodiscard]] Offer request(const ShareConnection& server, const ShareRequest& request) const;
   // Shows the progress if there is a `label`.
   static void download(const ShareConnection& server, Mirror& mirror, const Manifest& files,

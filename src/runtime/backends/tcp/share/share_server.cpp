@@ -99,33 +99,49 @@ bool ShareServer::is_known(const Manifest& files) const {
   return files == known_;
 }
 
+bool ShareServer::is_unverified(const Entry& file) const {
+  const std::lock_guard lock(mutex_);
+  const Entry* const earlier = find_path(unverified_, file);
+  return earlier != nullptr && has_same_status(*earlier, file);
+}
+
+bool ShareServer::is_unchanged(Manifest files) const {
+  for (Entry& file : files) file.digest.clear();
+  return without_logs(scan(settings_.roots)) == without_logs(files);
+}
+
 // Has no effect if the script begins another save meanwhile.
 void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token& stop) {
-  const auto is_unchanged = [&] { return without_logs(scan(settings_.roots)) == complete; };
   Mirror mirror(settings_, stop);
   Manifest files = scan(settings_.roots);
   if (without_logs(files) != complete) return;
   const Checkpoint latest = mirror.checkpoint(Mirror::Version::latest).value_or(Checkpoint());
   reuse_digests(files, latest.files);
   Manifest changed = without_logs(files);
-  std::erase_if(changed, [](const Entry& file) { return !file.digest.empty(); });
+  std::erase_if(changed, [](const Entry& file) { return !file.digest.empty() || !file.is_file(); });
+  const bool has_unverified = std::erase_if(changed, std::bind_front(&ShareServer::is_unverified, this)) > 0;
   const bool is_new_save = size_of(changed) >= min_save_bytes_;
-  if (!is_new_save && !latest.survives_in(files)) {  // the script may have deleted it, or moved it elsewhere
+  // Only a save may replace the checkpoint with files that may be torn, or that lack it.
+  if (!is_new_save && (has_unverified || !latest.survives_in(files))) {
     const std::lock_guard lock(mutex_);
     known_ = complete;
     return;
   }
-  Save save = is_new_save ? find_last_save(files, min_save_bytes_) : latest.save;
-  if (is_new_save) save.follow(latest.save);
-  save.source = mirror.id();
   try {
     import_files(mirror, files);
   } catch (const Error&) {
     mirror.collect(offered_files());
-    if (is_unchanged()) throw;
+    if (is_unchanged(complete)) throw;
     return;
   }
-  if (!is_unchanged()) return;
+  if (!is_unchanged(complete)) return;
+  Save save = latest.save;
+  if (is_new_save) {
+    reuse_digests(changed, files);
+    save = {.files = changed, .min_bytes = min_save_bytes_};
+    save.follow(latest.save);
+  }
+  save.source = mirror.id();
   const Checkpoint checkpoint{files, save};
   mirror.commit(checkpoint);
   {
@@ -183,6 +199,7 @@ void ShareServer::answer(Client& client, const ShareConnection& connection, cons
       if (offered) reply = *offered;
       reply.age_s = monotonic_seconds() - latest_complete_s_;
     }
+    if (offered && !is_current && is_unchanged(offered->files)) reply.age_s = 0;
     connection.send(reply);
   }
 }
@@ -192,7 +209,7 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   Mirror mirror(settings_, stop);
   const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
   const std::string keep_command = settings_.restore_command({"--keep"});
-  if (latest && !survives_in_paths(*latest, settings_.roots, stop)) {
+  if (latest && !survives_in_paths(*latest, mirror, settings_.roots, stop)) {
     callbacks_.on_conflict(fmt::format(
         "the job has not started, because the complete checkpoint of {} is missing from {} on the first "
         "machine.\nTo continue from its mirror, run this on the first machine, and start the job again:\n  "
@@ -204,6 +221,10 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   if (mirror.take_choice()) is_chosen_ = true;
   Save save = latest ? latest->save : Save();
   save.source = mirror.id();
+  Ledger ledger = mirror.ledger();
+  ledger.source = save.source;
+  mirror.set_ledger(ledger);
+  period_.emplace(settings_.mirror);
 
   Manifest files = scan(settings_.roots);
   for (std::uint32_t root = 0; root < settings_.roots.size(); ++root) {
@@ -212,8 +233,8 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
         fmt::format("--share has nothing to copy yet, because {} {}", settings_.roots[root].string(),
                     std::filesystem::exists(settings_.roots[root]) ? "is empty" : "does not exist"));
   }
-  const Manifest current = without_logs(files);
   reuse_digests(files, listed_);
+  if (latest) reuse_digests(files, latest->files);
   for (Entry& file : files) {
     if (file.is_file() && file.digest.empty())
       file.digest = digest_of(file.path(settings_.roots), file.size, stop);
@@ -221,8 +242,12 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   listed_ = files;
   const std::lock_guard lock(mutex_);
   latest_time_ = latest ? latest->time() : "";
-  if (latest_ && known_ != current) {  // the failure before this restart may have interrupted a save
-    known_ = current;
+  unverified_ = latest ? without_logs(files) : Manifest();
+  const std::set<std::string> verified = contents_of(latest ? latest->files : Manifest());
+  std::erase_if(unverified_,
+                [&](const Entry& file) { return !file.is_file() || verified.contains(file.digest); });
+  const bool is_restart = latest_ != nullptr;
+  if (!unverified_.empty() && (is_restart || size_of(unverified_) >= save.min_bytes)) {
     callbacks_.notify(fmt::format(
         "the shared files have changed since the complete checkpoint of {}. If the script cannot resume from "
         "them, stop the job, and run this on each machine:\n  {}",

@@ -6,6 +6,7 @@
 #include <mutex>
 #include <thread>
 
+#include "backends/tcp/share/job_period.h"
 #include "backends/tcp/share/mirror.h"
 #include "backends/tcp/share/transfer.h"
 
@@ -40,6 +41,9 @@ class ShareServer {
 
   void watch(const std::stop_token& stop);
   [[nodiscard]] bool is_known(const Manifest& files) const;
+  [[nodiscard]] bool is_unverified(const Entry& file) const;
+  // Returns whether the shared paths still have exactly these files, not counting logs.
+  [[nodiscard]] bool is_unchanged(Manifest files) const;
   void take_snapshot(const Manifest& complete, const std::stop_token& stop);
   void import_files(Mirror& mirror, Manifest& files);
   void answer(Client& client, const ShareConnection& connection, const std::stop_token& stop);
@@ -58,9 +62,11 @@ class ShareServer {
 
   std::mutex listing_mutex_;  // so that the current files are read once for all machines
   Manifest listed_;
+  std::optional<JobPeriod> period_;
 
   mutable std::mutex mutex_;
-  Manifest known_;                       // needs no snapshot; without logs
+  Manifest known_;       // needs no snapshot; without logs
+  Manifest unverified_;  // at the last start, the files that the mirror lacked; a failure may have torn them
   std::shared_ptr<const Offer> latest_;  // of this job
   double latest_complete_s_ = 0;
   std::string latest_id_, latest_time_;

@@ -93,11 +93,210 @@ void check_place(const Entry& entry, const Roots& roots) {
 SharedPaths::SharedPaths(const ShareSettings& settings, Mirror& mirror, Notify notify, std::stop_token stop)
     : settings_(settings),
       mirror_(mirror),
-      const std::int64_t time_ns = read_status({}, {path}).value_or(Entry()).modified_ns;
-  notify_(fmt::format(
-      "this machine's {} of {} is being replaced or removed. It moves to {}, with any other such files. To "
-      "bring them back, run:\n  {}",
-      path.string(), format_time(time_ns), aside.string(), settings_.restore_command({"--from", aside})));
+      notify_(std::move(notify)),
+      stop_(std::move(stop)),
+      latest_(mirror.checkpoint(Mirror::Version::latest)),
+      latest_contents_(contents_of(latest_ ? latest_->files : Manifest())),
+      latest_save_ns_(latest_ ? modified_ns(latest_->save.files) : 0),
+      staging_prefix_(
+          fmt::format("{}new-{:016x}-", private_prefix, fnv1a(host_name() + settings.mirror.string()))),
+      ledger_(mirror.ledger()),
+      roots_(settings.roots) {}
+
+Manifest SharedPaths::find_outdated(Manifest files) const {
+  std::erase_if(files, [this](const Entry& entry) { return has_same_content(entry, roots_, stop_); });
+  return files;
+}
+
+bool SharedPaths::is_own_copy(const Entry& entry) const {
+  const Entry* const copy = find_path(ledger_.copies, entry);
+  if (copy == nullptr || find_link(entry, roots_)) return false;
+  const std::optional<Entry> now = read_status(entry, roots_);
+  return now && has_same_status(*copy, *now) && fs::is_symlink(entry.path(roots_)) != copy->is_file();
+}
+
+// Times are comparable only if the checkpoint and the copy come from the same machine.
+bool SharedPaths::is_superseded(const Entry& copy) const {
+  return latest_ && latest_->save.source == ledger_.source && copy.modified_ns < latest_save_ns_ &&
+         !latest_contents_.contains(copy.digest);
+}
+
+// Only the first machine's script deletes old checkpoints. A copy that remained here might be the one from
+// which this machine's script resumes.
+void SharedPaths::install(const Manifest& files, const Manifest& outdated, const Save& save,
+                          const Fetch& fetch) {
+  const Manifest redirected = redirect_links(files, outdated);
+  Manifest unwanted = ledger_.copies;
+  std::erase_if(unwanted, [&](const Entry& copy) { return find_path(files, copy) || !is_own_copy(copy); });
+  replace(redirected, unwanted, fetch);
+  ledger_.source = save.source;
+  ledger_.known_save = latest_ && !save.includes(latest_->save) ? latest_->save.id() : 0;
+  mirror_.set_ledger(ledger_);
+}
+
+void SharedPaths::set_aside(const Manifest& files) {
+  for (const Entry& entry : files) {
+    if (find_link(entry, roots_)) continue;
+    vacate(entry);
+    remove_empty_parents(entry.path(roots_), roots_[entry.root]);
+  }
+}
+
+void SharedPaths::restore(const Checkpoint& checkpoint) {
+  const std::int64_t time_ns = modified_ns(checkpoint.files);
+  Manifest outdated = redirect_links(checkpoint.files, find_outdated(checkpoint.files));
+  std::erase_if(outdated,
+                [this](const Entry& file) { return file.is_log() && has_writer(file.path(roots_)); });
+  Manifest later = without_logs(scan(roots_));
+  std::erase_if(later, [&](const Entry& entry) {
+    const bool is_part = find_path(checkpoint.files, entry) ||
+                         (find_path(checkpoint.local_files, entry) && !is_own_copy(entry));
+    return is_part || entry.modified_ns <= time_ns || find_link(entry, roots_);
+  });
+  // A script that resumes from the newest directory would also select an empty one.
+  const auto is_later = [&](const fs::path& path) {
+    return fs::file_time_type::clock::to_sys(fs::last_write_time(path)).time_since_epoch() >
+           std::chrono::nanoseconds(time_ns);
+  };
+  replace(outdated, later, [](const Manifest&) {});
+  for (const fs::path& root : roots_) {
+    for (const fs::path& path : list_tree(root)) {
+      if (fs::is_directory(fs::symlink_status(path)) && is_later(path) && rmdir(path.c_str()) == 0)
+        remove_empty_parents(path, root);
+    }
+  }
+  if (ledger_.source == 0 && !ledger_.copies.empty()) ledger_.source = checkpoint.save.source;
+  mirror_.set_ledger(ledger_);
+}
+
+void SharedPaths::move_back(const fs::path& aside) {
+  if (!aside.filename().native().starts_with(aside_prefix) || !fs::is_directory(aside))
+    fail("{} is not a directory to which tacit has moved files", aside.string());
+  if (fs::is_empty(aside)) fail("the files of {} have already been moved back", aside.string());
+  const fs::path top = aside.parent_path();
+  const std::vector<fs::path> paths(fs::recursive_directory_iterator(aside), {});
+  for (const fs::path& path : paths) {
+    if (!is_occupied(path) || fs::is_directory(fs::symlink_status(path))) continue;
+    const fs::path target = top / path.lexically_relative(aside);
+    if (is_occupied(target)) move_aside(target, top);
+    move_to_free_name(path, target);
+    remove_empty_parents(path, aside);  // which stays, so that its name is not used again
+  }
+}
+
+Manifest SharedPaths::redirect_links(const Manifest& files, const Manifest& outdated) {
+  for (const Entry& entry : files) {
+    if (!entry.is_root_link() || std::ranges::count(outdated, entry.root, &Entry::root) == 0) continue;
+    fs::path& root = roots_[entry.root];
+    std::error_code ignored;
+    const bool has_same_target = fs::canonical(root, ignored).filename() == entry.link;
+    if (!has_same_target && !fs::is_directory(fs::symlink_status(root)))
+      root = root.parent_path() / fmt::format("{}{}", private_prefix, root.filename().string());
+  }
+  Manifest result = files;
+  std::erase_if(result, [&](const Entry& entry) {
+    const bool is_redirected = roots_[entry.root] != settings_.roots[entry.root];
+    return is_redirected ? has_same_content(entry, roots_, stop_) : !find_path(outdated, entry);
+  });
+  return result;
+}
+
+void SharedPaths::replace(Manifest outdated, const Manifest& unwanted, const Fetch& fetch) {
+  std::set<fs::path> targets;  // two shared paths may overlap
+  std::erase_if(outdated, [&](const Entry& entry) { return !targets.insert(entry.path(roots_)).second; });
+  for (const Entry& entry : outdated) check_place(entry, roots_);
+  fetch(outdated);
+  // Links come last, so that they never lead to an incomplete checkpoint.
+  std::ranges::stable_partition(outdated, &Entry::is_file);
+  remove_staged();  // of a process that has been killed
+  const ScopeExit clean_up([this] { remove_staged(); });
+  std::vector<fs::path> staged;
+  for (const Entry& entry : outdated) staged.push_back(stage(entry));
+
+  Manifest written;
+  for (std::size_t index = 0; index < outdated.size(); ++index) {
+    const Entry& entry = outdated[index];
+    check_place(entry, roots_);  // again, because a link may have been written meanwhile
+    vacate(entry);
+    move_to_free_name(staged[index], entry.path(roots_));
+    if (const auto copy = read_status(entry, roots_)) written.push_back(*copy);
+  }
+  for (std::size_t root = 0; root < roots_.size(); ++root) link_to_redirected(root);
+  set_aside(unwanted);
+
+  std::ranges::sort(written);
+  std::erase_if(ledger_.copies,
+                [&](const Entry& copy) { return find_path(written, copy) || !is_own_copy(copy); });
+  ledger_.copies.insert(ledger_.copies.end(), written.begin(), written.end());
+  std::ranges::sort(ledger_.copies);
+}
+
+void SharedPaths::link_to_redirected(std::size_t root) {
+  const fs::path& link = settings_.roots[root];
+  std::error_code error;
+  if (roots_[root] == link || fs::equivalent(link, roots_[root], error)) return;
+  if (is_occupied(link)) move_aside(link, link.parent_path());
+  fs::create_symlink(roots_[root].filename(), link);
+}
+
+// Creates no directory within a root, which a script might take for a checkpoint.
+fs::path SharedPaths::stage(const Entry& entry) {
+  const fs::path target = entry.path(roots_);
+  fs::create_directories(roots_[entry.root].parent_path());
+  fs::path directory = target.parent_path();
+  while (!fs::is_directory(directory)) directory = directory.parent_path();
+  fs::path path = directory / fmt::format("{}{:016x}", staging_prefix_, fnv1a(target.native()));
+  if (!entry.is_file()) {
+    fs::create_symlink((roots_[entry.root] / entry.link).lexically_relative(target.parent_path()), path);
+    return path;
+  }
+  File copy(path, O_WRONLY | O_CREAT | O_EXCL);
+  mirror_.read(entry, std::bind_front(&File::write, &copy));
+  copy.set_modified(entry.modified_ns);
+  fchmod(copy.descriptor(), entry.mode);
+  copy.sync();
+  return path;
+}
+
+void SharedPaths::remove_staged() const {
+  std::error_code ignored;
+  for (const fs::path& root : roots_) {
+    std::vector<fs::path> paths = list_tree(root);
+    for (fs::directory_iterator sibling(root.parent_path(), ignored); sibling != fs::directory_iterator();
+         sibling.increment(ignored))
+      paths.push_back(sibling->path());
+    for (const fs::path& path : paths) {
+      if (path.filename().native().starts_with(staging_prefix_)) fs::remove(path, ignored);
+    }
+  }
+}
+
+void SharedPaths::vacate(const Entry& entry) {
+  const fs::path path = entry.path(roots_);
+  if (!is_occupied(path)) return;
+  if (is_own_copy(entry)) {
+    const Entry& copy = *find_path(ledger_.copies, entry);
+    const bool is_expendable =
+        !copy.is_file() || (is_superseded(copy) && has_same_content(copy, roots_, stop_));
+    if (is_expendable) return void(fs::remove(path));
+  }
+  // Outside the root, because a data loader might take a directory within it for another class or shard.
+  const fs::path root = entry.name.empty() ? path : fs::canonical(roots_[entry.root]);
+  move_aside(entry.name.empty() ? path : root / entry.name, root.parent_path());
+}
+
+void SharedPaths::move_aside(const fs::path& path, const fs::path& top) {
+  for (const fs::path& aside : asides_) {
+    if (!is_within(aside.parent_path(), top) || !is_within(path, aside.parent_path())) continue;
+    const fs::path target = aside / path.lexically_relative(aside.parent_path());
+    fs::create_directories(target.parent_path());
+    if (!rename_to_free_name(path, target)) return;
+    remove_empty_parents(target, aside);  // the file is on another file system
+  }
+  const fs::path aside = asides_.emplace_back(create_aside(path, top));
+  notify_(
+      fmt::format("moving {} to {}, with any other files that are in the way. To move them back, run:\n  {}",
+                  path.string(), aside.string(), settings_.restore_command({"--from", aside})));
   move_to_free_name(path, aside / path.lexically_relative(aside.parent_path()));
 }
 

@@ -26,8 +26,8 @@ class SharedPaths {
   [[nodiscard]] bool is_superseded(const Entry& copy) const;
 
   // Writes the `outdated` entries of the first machine's `files`, and clears away tacit's copies of any
-  // other files. `source` identifies the first machine.
-  void install(const Manifest& files, const Manifest& outdated, std::uint64_t source, const Fetch& fetch);
+  // other files. `save` is that of the first machine's offer.
+  void install(const Manifest& files, const Manifest& outdated, const Save& save, const Fetch& fetch);
   // Moves files aside that have no replacement, and removes the directories that become empty.
   void set_aside(const Manifest& files);
   // Returns to a checkpoint of the mirror, and moves aside the parts of later ones.
@@ -59,6 +59,7 @@ class SharedPaths {
   const std::stop_token stop_;
   const std::optional<Checkpoint> latest_;
   const std::set<std::string> latest_contents_;
+  const std::int64_t latest_save_ns_;
   const std::string staging_prefix_;
   Ledger ledger_;
   Roots roots_;  // as redirected

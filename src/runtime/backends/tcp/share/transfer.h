@@ -24,7 +24,7 @@ struct ShareRequest {
 struct Offer {
   Manifest files = {};
   Save save = {};    // of the first machine's latest checkpoint, which its current files may have replaced
-  double age_s = 0;  // since the checkpoint was found to be complete
+  double age_s = 0;  // since the first machine's files were last seen to equal the checkpoint
   bool is_chosen = false;         // with `tacit restore --keep`, so that the current files win any conflict
   std::string keep_command = {};  // that command, for the first machine
   std::string error = {};

@@ -574,28 +574,49 @@ def test_closures_and_eval_mode_train_from_the_own_weights():
     assert plain == with_closure == in_eval_mode
 
 
+class ThirdPartySgd(torch.optim.Optimizer):
+    """An optimizer of which tacit cannot know when it calls its closure."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        if closure:
+            torch.enable_grad()(closure)()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad, alpha=self.param_groups[0]["lr"])
+
+
 def train_with_event(event, uses_closure):
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
+    if event.startswith("third party: "):
+        event = event.removeprefix("third party: ")
+        optimizer = ThirdPartySgd(model.parameters(), {"lr": 0.05})
 
     def compute_gradients(step):
         optimizer.zero_grad()
+        if event == "mask in the closure":
+            model.module[0].weight.data[:, ::3] = 0
         loss_of(model, step).backward()
         if event == "second pass":
             loss_of(model, step + 100).backward()
         elif event == "state_dict":
             model.state_dict()
+        elif event == "exception" and step == 11:
+            raise FloatingPointError
 
     for step in range(12):
-        if uses_closure:
-            optimizer.step(functools.partial(compute_gradients, step))
-        else:
-            compute_gradients(step)
-            optimizer.step()
+        with contextlib.suppress(FloatingPointError):
+            if uses_closure:
+                optimizer.step(functools.partial(compute_gradients, step))
+            else:
+                compute_gradients(step)
+                optimizer.step()
         if event == "clamp":
             model.module[0].bias.data.clamp_(-0.1, 0.1)
         elif event == "mask":
             model.module[0].weight.data[:, ::3] = 0
+    model.eval()
+    model.state_dict()
     return values_of(model)
 
 
@@ -603,7 +624,11 @@ def train_with_and_without_a_closure(event):
     return train_with_event(event, uses_closure=True), train_with_event(event, uses_closure=False)
 
 
-@pytest.mark.parametrize("event", ["clamp", "mask", "second pass", "state_dict"])
+@pytest.mark.parametrize(
+    "event",
+    ["clamp", "mask", "mask in the closure", "second pass", "state_dict", "exception"]
+    + ["third party: clamp", "third party: second pass", "third party: state_dict"],
+)
 def test_a_closure_trains_like_a_pass_before_the_step(event):
     ranks = launch.attempt(
         train_with_and_without_a_closure, flags={"method": PERIODIC}, event=event

@@ -14,8 +14,8 @@ import importlib
 import json
 import os
 import pathlib
-import shlex
 import select
+import shlex
 import signal
 import socket
 import subprocess

@@ -197,7 +197,8 @@ class Cluster {
     layout_.save(machine, version, is_torn);
     for (const char* part : parts) {
       const fs::path path = layout_.directory(machine, version) / part;
-      if (version < 10) fs::last_write_time(path, fs::last_write_time(path) - std::chrono::hours(10 - version));
+      if (version < 10)
+        fs::last_write_time(path, fs::last_write_time(path) - std::chrono::hours(10 - version));
       if (is_torn) break;
     }
     note_user_files(machine, version);

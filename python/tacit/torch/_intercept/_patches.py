@@ -87,14 +87,31 @@ def observe_steps(observer: StepObserver) -> None:
 
     after_step = uncompiled(lambda optimizer, *_: observer.after_step(optimizer))
 
-    def before_step(optimizer: Any, *_: object) -> None:
+    def before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Precede the script's own hooks, whose changes of the weights are then edits."""
         hooks = optimizer._optimizer_step_post_hooks
         hooks[key] = after_step
         hooks.move_to_end(key, last=False)
-        observer.before_step(optimizer)
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None or not _calls_closure_first(optimizer):
+            observer.before_step(optimizer)
+            return None
+
+        def run_closure() -> Any:
+            """Let `step(closure)` mean the same as `closure()` followed by `step()`."""
+            loss = closure()
+            uncompiled(observer.before_step)(optimizer)
+            return loss
+
+        return (optimizer,), kwargs | {"closure": run_closure}
 
     key = register_optimizer_step_pre_hook(uncompiled(before_step)).id
+
+
+def _calls_closure_first(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer is known to call its closure once, before it reads the weights."""
+    is_built_in = type(optimizer).step.__module__.startswith("torch.optim.")
+    return is_built_in and not isinstance(optimizer, torch.optim.LBFGS)
 
 
 def observe_skipped_steps(observer: StepObserver) -> None:
@@ -183,7 +200,7 @@ def _route_process_groups(training: Training) -> None:
                 use_local_synchronization=parent.size() < network.size,
                 group_desc=arguments.get("group_desc"),
             )
-            if network.rank in ranks:
+            if isinstance(group, dist.ProcessGroup):  # otherwise this rank is not a member
                 own = group
         return own
 

@@ -294,9 +294,11 @@ void SharedPaths::move_aside(const fs::path& path, const fs::path& top) {
     remove_empty_parents(target, aside);  // the file is on another file system
   }
   const fs::path aside = asides_.emplace_back(create_aside(path, top));
-  notify_(
-      fmt::format("moving {} to {}, with any other files that are in the way. To move them back, run:\n  {}",
-                  path.string(), aside.string(), settings_.restore_command({"--from", aside})));
+  const std::int64_t time_ns = read_status({}, {path}).value_or(Entry()).modified_ns;
+  notify_(fmt::format(
+      "to replace or remove this machine's {} of {}, tacit moves it to {}, with any other such files. To "
+      "bring them back, run:\n  {}",
+      path.string(), format_time(time_ns), aside.string(), settings_.restore_command({"--from", aside})));
   move_to_free_name(path, aside / path.lexically_relative(aside.parent_path()));
 }
 

@@ -109,7 +109,7 @@ def observe_steps(observer: StepObserver) -> None:
 
 
 def _calls_closure_first(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer is known to call its closure once, before it reads the weights."""
+    """Return whether the optimizer is known to call its closure once, before anything else."""
     is_built_in = type(optimizer).step.__module__.startswith("torch.optim.")
     return is_built_in and not isinstance(optimizer, torch.optim.LBFGS)
 
@@ -189,7 +189,7 @@ def _route_process_groups(training: Training) -> None:
         parent: Any = arguments.get("parent_pg") or dist.group.WORLD
         if not _is_cross_site(training, parent):
             return original(**arguments)
-        own = dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.15.dev0" else None
+        own: Any = dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.15.dev0" else None
         for members in arguments["split_ranks"]:
             ranks = [dist.get_global_rank(parent, member) for member in members]
             group = dist.new_group(
@@ -200,7 +200,7 @@ def _route_process_groups(training: Training) -> None:
                 use_local_synchronization=parent.size() < network.size,
                 group_desc=arguments.get("group_desc"),
             )
-            if isinstance(group, dist.ProcessGroup):  # otherwise this rank is not a member
+            if network.rank in ranks:
                 own = group
         return own
 

@@ -232,6 +232,6 @@ class Status:
         if sample.machine.checkpoint:
             return f". The mirror has the checkpoint of {sample.machine.checkpoint}"
         return (
-            ". The mirror has no checkpoint yet: a save counts once training has continued, and its "
-            "files have not changed for two seconds"
+            ". The mirror has no checkpoint yet: a save counts once training has continued, and "
+            "its files have not changed for two seconds"
         )

@@ -133,8 +133,8 @@ class Comparison:
                     f"{names[0].partition('.')[2]}{more}. If the script changes or loads weights "
                     "between steps, all ranks must do so alike: with the same file or seed, and "
                     "not from their gradients or optimizer state, which differ between sites. "
-                    "Otherwise, and with an optimizer such as LBFGS that changes the weights between "
-                    "calls of its closure, use --method parallel"
+                    "Otherwise, and with an optimizer such as LBFGS that changes the weights "
+                    "between calls of its closure, use --method parallel"
                 )
 
     def _sample(self) -> torch.Tensor:

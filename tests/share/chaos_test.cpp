@@ -411,8 +411,12 @@ class Cluster {
       // A kill may divide a checkpoint between two aside directories.
       std::erase_if(commands,
                     [](const std::string& command) { return command.find("--from") == std::string::npos; });
-      std::ranges::reverse(commands);
-      if (newest < wanted && commands.size() > 1) newest = std::max(newest, try_commands(machine, commands));
+      for (const std::string& first : commands) {
+        for (const std::string& second : commands) {
+          if (newest < wanted && first != second)
+            newest = std::max(newest, try_commands(machine, {first, second}));
+        }
+      }
     }
     return newest;
   }

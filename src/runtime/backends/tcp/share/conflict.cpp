@@ -82,13 +82,14 @@ Manifest ConflictFinder::find_abandoned_files() const {
 bool survives_in_paths(const Checkpoint& checkpoint, Mirror& mirror, const Roots& roots,
                        const std::stop_token& stop) {
   Manifest files = without_logs(scan(roots));
-  if (checkpoint.save.source != mirror.id()) {  // this machine's own shards are no save without the first's
+  if (checkpoint.save.source == mirror.id()) {
+    reuse_digests(files, checkpoint.files);
+  } else {  // this machine's own shards are no save without the first machine's files
     const Manifest copies = mirror.ledger().copies;
     std::erase_if(files, [&](const Entry& file) {
       return !find_path(checkpoint.files, file) && !find_path(copies, file);
     });
   }
-  reuse_digests(files, checkpoint.files);
   std::set<std::uint64_t> sizes;
   for (const Entry& file : checkpoint.files) sizes.insert(file.size);
   for (Entry& file : files) {  // it may be a known file with another name or time

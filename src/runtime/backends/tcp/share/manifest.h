@@ -60,7 +60,8 @@ const Entry* find_path(const Manifest& files, const Entry& wanted);
 // Returns the digests of the files.
 std::set<std::string> contents_of(const Manifest& files);
 
-// Copies the digests of the files that have not been modified since `known`.
+// Copies the digests of the files that have not been modified since `known`, which must describe the same
+// disk.
 void reuse_digests(Manifest& files, const Manifest& known);
 
 // Throws Error if a peer's manifest is not sorted, or has a malformed digest or a name that leaves its root.

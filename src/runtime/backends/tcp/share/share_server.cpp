@@ -99,6 +99,11 @@ bool ShareServer::is_known(const Manifest& files) const {
   return files == known_;
 }
 
+Manifest ShareServer::listed() const {
+  const std::lock_guard lock(mutex_);
+  return listed_;
+}
+
 bool ShareServer::is_unverified(const Entry& file) const {
   const std::lock_guard lock(mutex_);
   const Entry* const earlier = find_path(unverified_, file);
@@ -116,9 +121,13 @@ void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token&
   Manifest files = scan(settings_.roots);
   if (without_logs(files) != complete) return;
   const Checkpoint latest = mirror.checkpoint(Mirror::Version::latest).value_or(Checkpoint());
-  reuse_digests(files, latest.files);
+  reuse_digests(files, listed());
+  if (latest.save.source == mirror.id()) reuse_digests(files, latest.files);
   Manifest changed = without_logs(files);
-  std::erase_if(changed, [](const Entry& file) { return !file.digest.empty() || !file.is_file(); });
+  std::erase_if(changed, [&](const Entry& file) {
+    const Entry* const mirrored = find_path(latest.files, file);
+    return !file.is_file() || (mirrored != nullptr && mirrored->digest == file.digest);
+  });
   const bool has_unverified = std::erase_if(changed, std::bind_front(&ShareServer::is_unverified, this)) > 0;
   const bool is_new_save = size_of(changed) >= min_save_bytes_;
   // Only a save may replace the checkpoint with files that may be torn, or that lack it.
@@ -233,14 +242,14 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
         fmt::format("--share has nothing to copy yet, because {} {}", settings_.roots[root].string(),
                     std::filesystem::exists(settings_.roots[root]) ? "is empty" : "does not exist"));
   }
-  reuse_digests(files, listed_);
-  if (latest) reuse_digests(files, latest->files);
+  reuse_digests(files, listed());
+  if (latest && latest->save.source == save.source) reuse_digests(files, latest->files);
   for (Entry& file : files) {
     if (file.is_file() && file.digest.empty())
       file.digest = digest_of(file.path(settings_.roots), file.size, stop);
   }
-  listed_ = files;
   const std::lock_guard lock(mutex_);
+  listed_ = files;
   latest_time_ = latest ? latest->time() : "";
   unverified_ = latest ? without_logs(files) : Manifest();
   const std::set<std::string> verified = contents_of(latest ? latest->files : Manifest());

@@ -41,6 +41,7 @@ class ShareServer {
 
   void watch(const std::stop_token& stop);
   [[nodiscard]] bool is_known(const Manifest& files) const;
+  [[nodiscard]] Manifest listed() const;
   [[nodiscard]] bool is_unverified(const Entry& file) const;
   // Returns whether the shared paths still have exactly these files, not counting logs.
   [[nodiscard]] bool is_unchanged(Manifest files) const;
@@ -61,10 +62,10 @@ class ShareServer {
   Manifest imported_;  // by `watcher_` for its latest snapshot, even if that has become invalid
 
   std::mutex listing_mutex_;  // so that the current files are read once for all machines
-  Manifest listed_;
   std::optional<JobPeriod> period_;
 
   mutable std::mutex mutex_;
+  Manifest listed_;      // at the last start
   Manifest known_;       // needs no snapshot; without logs
   Manifest unverified_;  // at the last start, the files that the mirror lacked; a failure may have torn them
   std::shared_ptr<const Offer> latest_;  // of this job

@@ -121,10 +121,12 @@ std::optional<ShareClient::Conflict> ShareClient::find_conflict(Mirror& mirror, 
                     path, ""};
   };
   Conflict conflict;
+  bool must_restore = false;
   if (const auto checkpoint = finder.find_lost_checkpoint()) {
     conflict.problem =
         fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint->time());
     conflict.path = settings_.mirror;
+    must_restore = !survives_in_paths(*checkpoint, mirror, settings_.roots, stop);
   } else if (const auto copy = finder.find_lost_copy(paths)) {
     conflict = about_file(*copy, "the first machine lacks");
   } else if (const auto file = finder.find_newer_file(paths, outdated)) {
@@ -133,8 +135,6 @@ std::optional<ShareClient::Conflict> ShareClient::find_conflict(Mirror& mirror, 
     return std::nullopt;
   }
 
-  const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
-  const bool must_restore = latest && !survives_in_paths(*latest, mirror, settings_.roots, stop);
   if (settings_.launch_command.empty()) {
     conflict.takeover = fmt::format("start the job with {} as --node-rank 0 and --master-addr", host_name());
     conflict.takeover +=

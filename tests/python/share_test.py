@@ -71,7 +71,7 @@ def copy(root, names, *flags):
 def refuse(root, names):
     """Expect a conflict, which no restart repeats. Return the commands for the two choices."""
     with machines(root, names, ["--share=out", "--max-restarts=3"], print_version) as started:
-        outputs = [machine.finish(1) for machine in started]
+        outputs = [machine.finish(2) for machine in started]
     for output in outputs:
         assert output.count("the job has not started") == 1, output
         assert not re.search("resumed from|restarting|Traceback", output), output

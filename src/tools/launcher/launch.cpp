@@ -38,8 +38,9 @@ class Launcher {
       const int spent = std::min(restarts, roster->machine(0).restarts);
       const tcp::Gateway::State state = poll_gateway();
       if (state.has_conflict) {
+        constexpr int error_code = 2;  // as if the conflict had been reported before the ranks started
         output_.log(state.stop.value_or(""));
-        return finish(1);
+        return finish(error_code);
       }
       const bool is_final = failure->is_permanent || spent == max_restarts || state.stop;
       if (is_final) {

@@ -53,7 +53,7 @@ void File::write(std::string_view bytes) {
 }
 
 // A file system that cannot store the time leaves that of the write.
-void File::set_modified(std::int64_t time_ns) {
+void File::set_modified(std::int64_t time_ns) const {
   const timespec time{time_ns / ns_per_s, time_ns % ns_per_s};
   futimens(descriptor_, std::array{time, time}.data());
 }

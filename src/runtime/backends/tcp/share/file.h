@@ -30,7 +30,7 @@ class File {
   // Passes on the bytes from `begin` to `end`, which must exist.
   void read(std::uint64_t begin, std::uint64_t end, const ByteSink& sink, const std::stop_token& stop) const;
   void write(std::string_view bytes);
-  void set_modified(std::int64_t time_ns);
+  void set_modified(std::int64_t time_ns) const;
   // Flushes the content to the disk.
   void sync();
   // Renames the file, so that even after a power loss `target` has either its old content or all of this one.

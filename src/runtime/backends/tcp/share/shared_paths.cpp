@@ -207,7 +207,7 @@ void SharedPaths::replace(Manifest outdated, const Manifest& unwanted, const Fet
   for (const Entry& entry : outdated) check_place(entry, roots_);
   fetch(outdated);
   // Links come last, so that they never lead to an incomplete checkpoint.
-  std::ranges::stable_partition(outdated, &Entry::is_file);
+  std::stable_partition(outdated.begin(), outdated.end(), std::mem_fn(&Entry::is_file));
   remove_staged();  // of a process that has been killed
   const ScopeExit clean_up([this] { remove_staged(); });
   std::vector<fs::path> staged;

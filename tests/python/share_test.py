@@ -68,9 +68,9 @@ def copy(root, names, *flags):
         return [one.finish() for one in started]
 
 
-def refuse(root, names):
+def refuse(root, names, flags=("--share=out",)):
     """Expect a conflict, which no restart repeats. Return the commands for the two choices."""
-    with machines(root, names, ["--share=out", "--max-restarts=3"], print_version) as started:
+    with machines(root, names, [*flags, "--max-restarts=3"], print_version) as started:
         outputs = [machine.finish(2) for machine in started]
     for output in outputs:
         assert output.count("the job has not started") == 1, output
@@ -251,6 +251,22 @@ def test_a_lost_checkpoint_stops_the_start_until_the_user_chooses(tmp_path, lost
             assert f"resumed from {None if keeps_first else 1}" in machine.finish()
     if keeps_first and lost == "a":
         assert mirrored_version(tmp_path / "b", "--previous") == 1
+
+
+@pytest.mark.parametrize("keeps_first", [False, True])
+@pytest.mark.parametrize("lost", ["a", "a/out"])
+def test_another_list_of_paths_does_not_hide_a_lost_checkpoint(tmp_path, lost, keeps_first):
+    with machines(tmp_path, "ab", ["--share=out"], save_on_request) as (first, second):
+        request_save(first, 1, second)
+    flags = ["--share=data", "--share=out"]
+    shutil.rmtree(tmp_path / lost)
+    restore, keep = refuse(tmp_path, "ab", flags)
+    takeover_flags = run_printed(keep if keeps_first else restore)
+    names = "ba" if takeover_flags else "ab"
+    with machines(tmp_path, names, takeover_flags or flags, print_version) as started:
+        for machine in started:
+            assert f"resumed from {None if keeps_first else 1}" in machine.finish()
+    copy(tmp_path, names, *flags)  # the choice lasts
 
 
 def test_a_replacement_with_a_conflict_stops_alone(tmp_path):

@@ -406,31 +406,19 @@ class Cluster {
       std::set<std::string> tried;
       for (const std::string& command : commands) {
         if (newest < wanted && tried.insert(command).second)
-          newest = std::max(newest, try_commands(machine, {command}));
-      }
-      // A kill may divide a checkpoint between two aside directories.
-      std::erase_if(commands,
-                    [](const std::string& command) { return command.find("--from") == std::string::npos; });
-      for (const std::string& first : commands) {
-        for (const std::string& second : commands) {
-          if (newest < wanted && first != second)
-            newest = std::max(newest, try_commands(machine, {first, second}));
-        }
+          newest = std::max(newest, try_command(machine, command));
       }
     }
     return newest;
   }
 
-  // Returns the newest version that is in place after any of the commands, and undoes them.
-  [[nodiscard]] int try_commands(const fs::path& machine, const std::vector<std::string>& commands) const {
+  // Returns the newest version that is in place after a command, and undoes the command.
+  [[nodiscard]] int try_command(const fs::path& machine, const std::string& command) const {
     const fs::path original = temporary_.path() / "original";
     fs::rename(machine, original);
     run_shell(shell_words({"cp", "-a", original, machine}));
-    int newest = 0;
-    for (const std::string& command : commands) {
-      run_command(command, /*is_logged=*/false);
-      newest = std::max(newest, layout_.newest_complete(machine));
-    }
+    run_command(command, /*is_logged=*/false);
+    const int newest = layout_.newest_complete(machine);
     fs::remove_all(machine);
     fs::rename(original, machine);
     return newest;

@@ -101,6 +101,24 @@ Roots make_roots(const std::vector<std::string>& paths) {
   return roots;
 }
 
+bool is_within(const fs::path& path, const fs::path& directory) {
+  return std::ranges::mismatch(directory, path).in1 == directory.end();
+}
+
+Manifest change_roots(const Manifest& files, const Roots& from, const Roots& to) {
+  Manifest result;
+  for (Entry file : files) {
+    const fs::path path = file.path(from);
+    const auto root = std::ranges::find_if(to, std::bind_front(is_within, path));
+    if (root == to.end() || !file.is_file()) continue;
+    file.root = static_cast<std::uint32_t>(root - to.begin());
+    file.name = path == *root ? "" : path.lexically_relative(*root).string();
+    result.push_back(file);
+  }
+  std::ranges::sort(result);
+  return result;
+}
+
 Manifest scan(const Roots& roots) {
   Manifest files;
   for (std::uint32_t root = 0; root < roots.size(); ++root) Scanner(root, files).visit(roots[root], "");

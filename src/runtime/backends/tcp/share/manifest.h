@@ -42,6 +42,12 @@ inline constexpr std::string_view private_prefix = ".tacit-";
 
 Roots make_roots(const std::vector<std::string>& paths);
 
+// Returns whether a path is `directory`, or below it. Does not follow links.
+bool is_within(const std::filesystem::path& path, const std::filesystem::path& directory);
+
+// Returns the files that lie within the roots `to`, as entries of those roots.
+Manifest change_roots(const Manifest& files, const Roots& from, const Roots& to);
+
 // Lists the files without their digests. Follows all links that are not entries.
 Manifest scan(const Roots& roots);
 

@@ -32,6 +32,11 @@ bool is_open_to_others(const fs::path& directory) {
   return !is_trusted(link) || !is_trusted(status) || (status.st_mode & (S_IWOTH | S_ISVTX)) == S_IWOTH;
 }
 
+bool is_own_directory(const fs::path& path) {
+  struct stat status {};
+  return lstat(path.c_str(), &status) == 0 && S_ISDIR(status.st_mode) && status.st_uid == geteuid();
+}
+
 // Its name is predictable, and its parent may be a directory like /tmp. Another user who could write to it
 // could redirect tacit's writes, or supply the checkpoint that the script loads.
 fs::path create_private_directory(fs::path directory) {
@@ -45,11 +50,10 @@ fs::path create_private_directory(fs::path directory) {
     error.assign(errno, std::generic_category());
   if (error)
     fail<ErrorKind::io>("cannot create {}: {}; {}", directory.string(), error.message(), relocation_hint);
-  struct stat status {};
-  if (lstat(directory.c_str(), &status) != 0 || !S_ISDIR(status.st_mode) || status.st_uid != geteuid())
+  if (!is_own_directory(directory))
     fail<ErrorKind::io>("the mirror {} is a link, or belongs to another user; {}", directory.string(),
                         relocation_hint);
-  if ((status.st_mode & (S_IRWXG | S_IRWXO)) != 0) chmod(directory.c_str(), S_IRWXU);  // as after `cp -r`
+  chmod(directory.c_str(), S_IRWXU);  // `cp -r` may have opened it
   return directory;
 }
 
@@ -59,11 +63,49 @@ bool is_object(const fs::path& path) {
   return name == "import" || is_digest(name);
 }
 
+fs::path path_of(const fs::path& mirror, Mirror::Version version) {
+  return mirror / (version == Mirror::Version::latest ? "latest" : "previous");
+}
+
+template <class Record>
+std::optional<Record> read_record(const fs::path& path) {
+  const std::optional<std::string> bytes = try_read_file(path);
+  if (!bytes && errno == ENOENT) return std::nullopt;
+  if (!bytes) fail<ErrorKind::io>("cannot read {}: {}", path.string(), std::strerror(errno));
+  try {
+    return unpack<Record>(*bytes);
+  } catch (const Error&) {
+    fail<ErrorKind::io>("{} is damaged; move the directory {} away", path.string(),
+                        path.parent_path().string());
+  }
+}
+
+// Returns nothing unless the directory is a mirror with a checkpoint. Records are replaced atomically, so
+// this needs no lock.
+std::optional<OtherCheckpoint> read_other_mirror(const fs::path& directory, const ShareSettings& own) {
+  if (!directory.filename().native().starts_with(private_prefix) || !is_own_directory(directory))
+    return std::nullopt;
+  const auto paths = read_record<std::vector<std::string>>(directory / "paths");
+  auto checkpoint = read_record<Checkpoint>(path_of(directory, Mirror::Version::latest));
+  if (!paths || !checkpoint) return std::nullopt;
+  ShareSettings settings = own;
+  settings.mirror = directory;
+  settings.paths = *paths;
+  settings.names = fmt::format("{}", fmt::join(*paths, ", "));
+  settings.roots.clear();
+  for (const std::string& path : *paths) settings.roots.push_back(make_roots({own.directory / path}).front());
+  for (Manifest* files : {&checkpoint->files, &checkpoint->save.files, &checkpoint->local_files}) {
+    validate(*files, settings.roots);
+    *files = change_roots(*files, settings.roots, own.roots);
+  }
+  return OtherCheckpoint{settings, *checkpoint};
+}
+
 }  // namespace
 
 Mirror::Mirror(const ShareSettings& settings, std::stop_token stop)
-    : directory_(create_private_directory(settings.mirror)),
-      roots_(settings.roots),
+    : settings_(settings),
+      directory_(create_private_directory(settings.mirror)),
       stop_(std::move(stop)),
       lock_(directory_ / "lock", O_RDWR | O_CREAT) {
   while (flock(lock_.descriptor(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK) {
@@ -81,18 +123,6 @@ bool Mirror::is_locked(const ShareSettings& settings) {
   return flock(lock.descriptor(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK;
 }
 
-template <class Record>
-std::optional<Record> Mirror::read_record(const fs::path& path) const {
-  const std::optional<std::string> bytes = try_read_file(path);
-  if (!bytes && errno == ENOENT) return std::nullopt;
-  if (!bytes) fail<ErrorKind::io>("cannot read {}: {}", path.string(), std::strerror(errno));
-  try {
-    return unpack<Record>(*bytes);
-  } catch (const Error&) {
-    fail<ErrorKind::io>("{} is damaged; move the directory {} away", path.string(), directory_.string());
-  }
-}
-
 void Mirror::write_record(const fs::path& path, const std::string& bytes) {
   File file(directory_ / "record", O_WRONLY | O_CREAT | O_TRUNC);
   file.write(bytes);
@@ -107,8 +137,8 @@ std::uint64_t Mirror::id() {
 }
 
 std::optional<Checkpoint> Mirror::checkpoint(Version version) const {
-  auto checkpoint = read_record<Checkpoint>(path_of(version));
-  if (checkpoint) validate(checkpoint->files, roots_);
+  auto checkpoint = read_record<Checkpoint>(path_of(directory_, version));
+  if (checkpoint) validate(checkpoint->files, settings_.roots);
   return checkpoint;
 }
 
@@ -143,7 +173,7 @@ void Mirror::reserve(const Manifest& files, const Manifest& kept) {
   collect(all);
   const std::uint64_t needed = 2 * missing_bytes(files);
   if (fs::space(directory_).available >= needed) return;
-  if (fs::exists(path_of(Version::latest))) fs::remove(path_of(Version::previous));
+  if (fs::exists(path_of(directory_, Version::latest))) fs::remove(path_of(directory_, Version::previous));
   collect(all);
   if (fs::space(directory_).available < needed) {
     fail<ErrorKind::io>("{} needs {:.1f} MB of free space; {}", directory_.parent_path().string(),
@@ -171,7 +201,7 @@ std::string Mirror::import(const Entry& file) {
     digester.add(bytes);
     copy.write(bytes);
   };
-  File(file.path(roots_), O_RDONLY).read(0, file.size, append, stop_);
+  File(file.path(settings_.roots), O_RDONLY).read(0, file.size, append, stop_);
   Entry imported = file;
   imported.digest = digester.finish();
   copy.replace(object(directory_, imported));
@@ -180,7 +210,8 @@ std::string Mirror::import(const Entry& file) {
 
 void Mirror::import_identical(const Manifest& files) {
   for (const Entry& file : files) {
-    if (file.is_file() && !fs::exists(object(directory_, file)) && has_same_content(file, roots_, stop_))
+    if (file.is_file() && !fs::exists(object(directory_, file)) &&
+        has_same_content(file, settings_.roots, stop_))
       import(file);
   }
 }
@@ -197,7 +228,7 @@ void Mirror::receive(const Entry& file, const Source& source) {
   });
   if (digester.finish() == file.digest) return copy.replace(object(directory_, file));
   fs::remove(partial(file));
-  fail<ErrorKind::io>("the copy of {} has the wrong checksum", file.path(roots_).string());
+  fail<ErrorKind::io>("the copy of {} has the wrong checksum", file.path(settings_.roots).string());
 }
 
 void Mirror::read(const Entry& file, const ByteSink& sink) {
@@ -209,7 +240,7 @@ void Mirror::read(const Entry& file, const ByteSink& sink) {
   File(object(directory_, file), O_RDONLY).read(0, file.size, pass_on, stop_);
   if (digester.finish() == file.digest) return;
   fs::remove(object(directory_, file));
-  fail<ErrorKind::io>("the mirror's copy of {} is damaged", file.path(roots_).string());
+  fail<ErrorKind::io>("the mirror's copy of {} is damaged", file.path(settings_.roots).string());
 }
 
 // The latest record is copied instead of renamed, so that it exists at all times.
@@ -220,19 +251,33 @@ void Mirror::commit(const Checkpoint& checkpoint) {
     return;
   for (const Entry& file : checkpoint.files) {
     if (file.is_file() && !fs::exists(object(directory_, file)))
-      fail<ErrorKind::io>("the copy of {} has been deleted from {}", file.path(roots_).string(),
+      fail<ErrorKind::io>("the copy of {} has been deleted from {}", file.path(settings_.roots).string(),
                           directory_.string());
   }
-  if (latest && !is_same_save) write_record(path_of(Version::previous), pack(*latest));
-  write_record(path_of(Version::latest), pack(checkpoint));
+  if (!latest) write_record(directory_ / "paths", pack(settings_.key));
+  if (latest && !is_same_save) write_record(path_of(directory_, Version::previous), pack(*latest));
+  write_record(path_of(directory_, Version::latest), pack(checkpoint));
 }
 
 void Mirror::retire_latest() {
-  fs::rename(path_of(Version::latest), path_of(Version::previous));
+  fs::rename(path_of(directory_, Version::latest), path_of(directory_, Version::previous));
 }
 
-fs::path Mirror::path_of(Version version) const {
-  return directory_ / (version == Version::latest ? "latest" : "previous");
+std::vector<OtherCheckpoint> Mirror::find_lost_in_others(const Manifest& files) const {
+  std::vector<OtherCheckpoint> lost;
+  std::error_code unreadable;
+  for (const fs::path& directory : fs::directory_iterator(directory_.parent_path(), unreadable)) {
+    if (directory.filename() == directory_.filename()) continue;
+    const std::optional<OtherCheckpoint> other = read_other_mirror(directory, settings_);
+    if (other && !other->checkpoint.survives_in(files)) lost.push_back(*other);
+  }
+  return lost;
+}
+
+void Mirror::retire(const OtherCheckpoint& other) {
+  const fs::path& directory = other.settings.mirror;
+  std::error_code ignored;  // another machine with this storage may have been faster
+  fs::rename(path_of(directory, Version::latest), path_of(directory, Version::previous), ignored);
 }
 
 fs::path Mirror::partial(const Entry& file) const {

@@ -9,15 +9,32 @@
 
 namespace tacit::tcp {
 
+// A directory to which a change moves the files that are in its way.
+struct Aside {
+  std::string path;
+  std::vector<std::int64_t> times_ns = {};  // identify the files that belong in it; sorted
+
+  auto fields() { return std::tie(path, times_ns); }
+  bool operator==(const Aside&) const = default;
+};
+
 // What a machine remembers of its last start.
 struct Ledger {
   std::uint64_t source = 0;  // the ID of the first machine's mirror
   // The save in this machine's mirror, if the first machine had its files without knowing its history.
   std::uint64_t known_save = 0;
   Manifest copies = {};  // that tacit has written to the shared paths, with their times on this disk
+  // Of changes that have been interrupted. A later change fills these, so that no checkpoint is divided.
+  std::vector<Aside> unfinished = {};
 
-  auto fields() { return std::tie(source, known_save, copies); }
+  auto fields() { return std::tie(source, known_save, copies, unfinished); }
   bool operator==(const Ledger&) const = default;
+};
+
+// The latest checkpoint in the mirror of another list of paths.
+struct OtherCheckpoint {
+  ShareSettings settings;  // with those paths and their mirror
+  Checkpoint checkpoint;   // its files within this job's paths, as entries of this job's roots
 };
 
 // A private directory with one *object* for each content, named by its digest, and with a record for each
@@ -75,16 +92,19 @@ class Mirror {
   // Makes the latest checkpoint the previous, after the user has chosen to continue without it.
   void retire_latest();
 
+  // Returns the latest checkpoints of this user's other mirrors that neither `files` nor a later save among
+  // them replace. A job would otherwise overlook them, after its user has changed the list of paths.
+  [[nodiscard]] std::vector<OtherCheckpoint> find_lost_in_others(const Manifest& files) const;
+  // Like `retire_latest`, but does not lock that mirror, for which two jobs could wait on each other.
+  static void retire(const OtherCheckpoint& other);
+
  private:
-  [[nodiscard]] std::filesystem::path path_of(Version version) const;
   [[nodiscard]] std::filesystem::path partial(const Entry& file) const;
   [[nodiscard]] std::uint64_t received_bytes(const Entry& file) const;
-  template <class Record>
-  [[nodiscard]] std::optional<Record> read_record(const std::filesystem::path& path) const;
   void write_record(const std::filesystem::path& path, const std::string& bytes);
 
+  const ShareSettings settings_;
   const std::filesystem::path directory_;
-  const Roots roots_;
   const std::stop_token stop_;
   const File lock_;
 };

@@ -72,6 +72,10 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
       callbacks_.notify(describe_retirement(*lost, settings_));
       mirror.retire_latest();
     }
+    for (const OtherCheckpoint& other : mirror.find_lost_in_others(offer.files)) {
+      callbacks_.notify(describe_retirement(other.checkpoint, other.settings));
+      Mirror::retire(other);
+    }
   }
 
   SharedPaths paths(settings_, mirror, callbacks_.notify, stop);
@@ -89,8 +93,7 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
         host_name(), conflict->problem, conflict->takeover, offer.keep_command));
     return false;
   }
-  paths.set_aside(abandoned);
-  paths.install(offer.files, outdated, offer.save, [&](const Manifest& needed) {
+  paths.install(offer.files, outdated, abandoned, offer.save, [&](const Manifest& needed) {
     download(server, mirror, needed, "copying " + settings_.names);
   });
 
@@ -120,13 +123,19 @@ std::optional<ShareClient::Conflict> ShareClient::find_conflict(Mirror& mirror, 
     return Conflict{fmt::format("{} of {}, which {}", path.string(), format_time(file.modified_ns), reason),
                     path, ""};
   };
+  const auto about_checkpoint = [](const Checkpoint& checkpoint, const ShareSettings& owner) {
+    return Conflict{
+        fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint.time()),
+        owner.mirror, ""};
+  };
   Conflict conflict;
-  bool must_restore = false;
+  std::string restore;  // the command, if the checkpoint is only in a mirror
   if (const auto checkpoint = finder.find_lost_checkpoint()) {
-    conflict.problem =
-        fmt::format("a complete checkpoint of {}, which the first machine lacks", checkpoint->time());
-    conflict.path = settings_.mirror;
-    must_restore = !survives_in_paths(*checkpoint, mirror, settings_.roots, stop);
+    conflict = about_checkpoint(*checkpoint, settings_);
+    if (!survives_in_paths(*checkpoint, mirror, settings_.roots, stop)) restore = settings_.restore_command();
+  } else if (const auto others = mirror.find_lost_in_others(offer.files); !others.empty()) {
+    conflict = about_checkpoint(others.front().checkpoint, others.front().settings);
+    restore = others.front().settings.restore_command();
   } else if (const auto copy = finder.find_lost_copy(paths)) {
     conflict = about_file(*copy, "the first machine lacks");
   } else if (const auto file = finder.find_newer_file(paths, outdated)) {
@@ -137,13 +146,11 @@ std::optional<ShareClient::Conflict> ShareClient::find_conflict(Mirror& mirror, 
 
   if (settings_.launch_command.empty()) {
     conflict.takeover = fmt::format("start the job with {} as --node-rank 0 and --master-addr", host_name());
-    conflict.takeover +=
-        must_restore ? ", after you have run this there:\n  " + settings_.restore_command() : ".";
+    conflict.takeover += restore.empty() ? "." : ", after you have run this there:\n  " + restore;
   } else {
-    conflict.takeover =
-        fmt::format("run this on {}, which then becomes the first machine:\n  {} && {}", host_name(),
-                    must_restore ? settings_.restore_command() : "cd " + shell_quote(settings_.directory),
-                    settings_.launch_command);
+    conflict.takeover = fmt::format(
+        "run this on {}, which then becomes the first machine:\n  {} && {}", host_name(),
+        restore.empty() ? "cd " + shell_quote(settings_.directory) : restore, settings_.launch_command);
   }
   return conflict;
 }

@@ -217,14 +217,8 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   const std::lock_guard listing(listing_mutex_);
   Mirror mirror(settings_, stop);
   const std::optional<Checkpoint> latest = mirror.checkpoint(Mirror::Version::latest);
-  const std::string keep_command = settings_.restore_command({"--keep"});
   if (latest && !survives_in_paths(*latest, mirror, settings_.roots, stop)) {
-    callbacks_.on_conflict(fmt::format(
-        "the job has not started, because the complete checkpoint of {} is missing from {} on the first "
-        "machine.\nTo continue from its mirror, run this on the first machine, and start the job again:\n  "
-        "{}\n"
-        "To continue without that checkpoint, run this instead:\n  {}",
-        latest->time(), settings_.names, settings_.restore_command(), keep_command));
+    report_missing(*latest, settings_);
     return nullptr;
   }
   if (mirror.take_choice()) is_chosen_ = true;
@@ -248,6 +242,14 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
     if (file.is_file() && file.digest.empty())
       file.digest = digest_of(file.path(settings_.roots), file.size, stop);
   }
+  for (const OtherCheckpoint& other : mirror.find_lost_in_others(files)) {
+    if (!is_chosen_) {
+      report_missing(other.checkpoint, other.settings);
+      return nullptr;
+    }
+    callbacks_.notify(describe_retirement(other.checkpoint, other.settings));
+    Mirror::retire(other);
+  }
   const std::lock_guard lock(mutex_);
   listed_ = files;
   latest_time_ = latest ? latest->time() : "";
@@ -262,8 +264,18 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
         "them, stop the job, and run this on each machine:\n  {}",
         latest_time_, settings_.restore_command()));
   }
-  return std::make_shared<const Offer>(
-      Offer{.files = std::move(files), .save = save, .is_chosen = is_chosen_, .keep_command = keep_command});
+  return std::make_shared<const Offer>(Offer{.files = std::move(files),
+                                             .save = save,
+                                             .is_chosen = is_chosen_,
+                                             .keep_command = settings_.restore_command({"--keep"})});
+}
+
+void ShareServer::report_missing(const Checkpoint& checkpoint, const ShareSettings& owner) const {
+  callbacks_.on_conflict(fmt::format(
+      "the job has not started, because the complete checkpoint of {} is missing from {} on the first "
+      "machine.\nTo continue from its mirror, run this on the first machine, and start the job again:\n  "
+      "{}\nTo continue without that checkpoint, run this instead:\n  {}",
+      checkpoint.time(), owner.names, owner.restore_command(), settings_.restore_command({"--keep"})));
 }
 
 Manifest ShareServer::offered_files() const {

@@ -50,6 +50,8 @@ class ShareServer {
   void answer(Client& client, const ShareConnection& connection, const std::stop_token& stop);
   // Returns null if the shared paths have lost the mirror's latest checkpoint.
   [[nodiscard]] std::shared_ptr<const Offer> list_current_files(const std::stop_token& stop);
+  // `owner` has the paths whose mirror holds the checkpoint.
+  void report_missing(const Checkpoint& checkpoint, const ShareSettings& owner) const;
   // Returns the files that the machines are downloading.
   [[nodiscard]] Manifest offered_files() const;
 

@@ -14,11 +14,10 @@ ShareSettings::ShareSettings(const std::vector<std::string>& shared_paths)
       roots(make_roots(paths)),
       directory(std::filesystem::current_path()) {
   const std::string chosen = process_environment()("TACIT_MIRROR").value_or("");
-  std::string key;
   for (const std::filesystem::path& root : roots)
-    key += (chosen.empty() ? root.lexically_relative(directory) : root).string() + '\n';
+    key.push_back(chosen.empty() ? root.lexically_relative(directory) : root);
   mirror = directory / (chosen.empty() ? fmt::format("{}mirror", private_prefix) : chosen) /
-           fmt::format("{}{:016x}", private_prefix, fnv1a(key));
+           fmt::format("{}{:016x}", private_prefix, fnv1a(fmt::format("{}\n", fmt::join(key, "\n"))));
   program = chosen.empty() ? "tacit" : fmt::format("TACIT_MIRROR={} tacit", shell_quote(chosen));
 }
 

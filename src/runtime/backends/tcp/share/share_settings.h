@@ -28,6 +28,7 @@ struct ShareSettings {
   std::vector<std::string> paths;  // as the user has written them
   std::string names;               // of the paths, for messages
   Roots roots;
+  std::vector<std::string> key;     // the roots, in the form that selects the mirror
   std::filesystem::path directory;  // the job's working directory
   std::filesystem::path mirror;
   std::string program;  // "tacit", preceded by TACIT_MIRROR if that is set

@@ -43,8 +43,13 @@ void move_to_free_name(const fs::path& from, const fs::path& to) {
   sync_directory(to.parent_path());
 }
 
-bool is_within(const fs::path& path, const fs::path& directory) {
-  return std::ranges::mismatch(directory, path).in1 == directory.end();
+// Returns 0 for a dangling link.
+std::int64_t time_of(const fs::path& path) {
+  return read_status({}, {path}).value_or(Entry()).modified_ns;
+}
+
+bool belongs_in(const Aside& aside, std::int64_t time_ns) {
+  return std::ranges::binary_search(aside.times_ns, time_ns);
 }
 
 // Removes the directories between `path` and `top` that are empty.
@@ -123,23 +128,16 @@ bool SharedPaths::is_superseded(const Entry& copy) const {
 
 // Only the first machine's script deletes old checkpoints. A copy that remained here might be the one from
 // which this machine's script resumes.
-void SharedPaths::install(const Manifest& files, const Manifest& outdated, const Save& save,
-                          const Fetch& fetch) {
+void SharedPaths::install(const Manifest& files, const Manifest& outdated, Manifest abandoned,
+                          const Save& save, const Fetch& fetch) {
   const Manifest redirected = redirect_links(files, outdated);
-  Manifest unwanted = ledger_.copies;
-  std::erase_if(unwanted, [&](const Entry& copy) { return find_path(files, copy) || !is_own_copy(copy); });
-  replace(redirected, unwanted, fetch);
+  for (const Entry& copy : ledger_.copies) {
+    if (!find_path(files, copy) && is_own_copy(copy)) abandoned.push_back(copy);
+  }
+  replace(redirected, abandoned, fetch);
   ledger_.source = save.source;
   ledger_.known_save = latest_ && !save.includes(latest_->save) ? latest_->save.id() : 0;
-  mirror_.set_ledger(ledger_);
-}
-
-void SharedPaths::set_aside(const Manifest& files) {
-  for (const Entry& entry : files) {
-    if (find_link(entry, roots_)) continue;
-    vacate(entry);
-    remove_empty_parents(entry.path(roots_), roots_[entry.root]);
-  }
+  finish();
 }
 
 void SharedPaths::restore(const Checkpoint& checkpoint) {
@@ -166,7 +164,7 @@ void SharedPaths::restore(const Checkpoint& checkpoint) {
     }
   }
   if (ledger_.source == 0 && !ledger_.copies.empty()) ledger_.source = checkpoint.save.source;
-  mirror_.set_ledger(ledger_);
+  finish();
 }
 
 void SharedPaths::move_back(const fs::path& aside) {
@@ -175,6 +173,10 @@ void SharedPaths::move_back(const fs::path& aside) {
   if (fs::is_empty(aside)) fail("the files of {} have already been moved back", aside.string());
   const fs::path top = aside.parent_path();
   const std::vector<fs::path> paths(fs::recursive_directory_iterator(aside), {});
+  std::vector<fs::path> targets;
+  for (const fs::path& path : paths) targets.push_back(top / path.lexically_relative(aside));
+  std::erase_if(ledger_.unfinished, [&](const Aside& other) { return other.path == aside; });
+  plan_moves(targets);
   for (const fs::path& path : paths) {
     if (!is_occupied(path) || fs::is_directory(fs::symlink_status(path))) continue;
     const fs::path target = top / path.lexically_relative(aside);
@@ -182,6 +184,7 @@ void SharedPaths::move_back(const fs::path& aside) {
     move_to_free_name(path, target);
     remove_empty_parents(path, aside);  // which stays, so that its name is not used again
   }
+  finish();
 }
 
 Manifest SharedPaths::redirect_links(const Manifest& files, const Manifest& outdated) {
@@ -213,6 +216,9 @@ void SharedPaths::replace(Manifest outdated, const Manifest& unwanted, const Fet
   std::vector<fs::path> staged;
   for (const Entry& entry : outdated) staged.push_back(stage(entry));
 
+  std::vector<fs::path> vacated(targets.begin(), targets.end());
+  for (const Entry& entry : unwanted) vacated.push_back(entry.path(roots_));
+  plan_moves(vacated);
   Manifest written;
   for (std::size_t index = 0; index < outdated.size(); ++index) {
     const Entry& entry = outdated[index];
@@ -222,7 +228,11 @@ void SharedPaths::replace(Manifest outdated, const Manifest& unwanted, const Fet
     if (const auto copy = read_status(entry, roots_)) written.push_back(*copy);
   }
   for (std::size_t root = 0; root < roots_.size(); ++root) link_to_redirected(root);
-  set_aside(unwanted);
+  for (const Entry& entry : unwanted) {
+    if (find_link(entry, roots_)) continue;
+    vacate(entry);
+    remove_empty_parents(entry.path(roots_), roots_[entry.root]);
+  }
 
   std::ranges::sort(written);
   std::erase_if(ledger_.copies,
@@ -285,21 +295,51 @@ void SharedPaths::vacate(const Entry& entry) {
   move_aside(entry.name.empty() ? path : root / entry.name, root.parent_path());
 }
 
-void SharedPaths::move_aside(const fs::path& path, const fs::path& top) {
-  for (const fs::path& aside : asides_) {
-    if (!is_within(aside.parent_path(), top) || !is_within(path, aside.parent_path())) continue;
-    const fs::path target = aside / path.lexically_relative(aside.parent_path());
-    fs::create_directories(target.parent_path());
-    if (!rename_to_free_name(path, target)) return;
-    remove_empty_parents(target, aside);  // the file is on another file system
+void SharedPaths::plan_moves(const std::vector<fs::path>& paths) {
+  for (const fs::path& path : paths) {
+    if (is_occupied(path)) planned_times_ns_.push_back(time_of(path));
   }
-  const fs::path aside = asides_.emplace_back(create_aside(path, top));
-  const std::int64_t time_ns = read_status({}, {path}).value_or(Entry()).modified_ns;
-  notify_(fmt::format(
-      "to replace or remove this machine's {} of {}, tacit moves it to {}, with any other such files. To "
-      "bring them back, run:\n  {}",
-      path.string(), format_time(time_ns), aside.string(), settings_.restore_command({"--from", aside})));
-  move_to_free_name(path, aside / path.lexically_relative(aside.parent_path()));
+  std::ranges::sort(planned_times_ns_);
+}
+
+// An earlier change stays unfinished while one of its files is in the shared paths.
+void SharedPaths::finish() {
+  std::erase_if(ledger_.unfinished, [this](const Aside& aside) { return used_asides_.contains(aside.path); });
+  const Manifest files = ledger_.unfinished.empty() ? Manifest() : scan(roots_);
+  std::erase_if(ledger_.unfinished, [&](const Aside& aside) {
+    return std::ranges::none_of(files, std::bind_front(belongs_in, aside), &Entry::modified_ns);
+  });
+  mirror_.set_ledger(ledger_);
+}
+
+void SharedPaths::move_aside(const fs::path& path, const fs::path& top) {
+  for (const Aside& aside : ledger_.unfinished) {
+    const bool is_near = is_within(fs::path(aside.path).parent_path(), top);
+    if (is_near && belongs_in(aside, time_of(path)) && try_move(path, aside.path)) return;
+  }
+  const fs::path aside = create_aside(path, top);
+  ledger_.unfinished.push_back({aside, planned_times_ns_});
+  mirror_.set_ledger(ledger_);
+  if (!try_move(path, aside)) fail<ErrorKind::io>("cannot move {} to {}", path.string(), aside.string());
+}
+
+bool SharedPaths::try_move(const fs::path& path, const fs::path& aside) {
+  if (!is_within(path, aside.parent_path()) || !fs::is_directory(aside)) return false;
+  if (used_asides_.insert(aside).second) {
+    notify_(fmt::format(
+        "to replace or remove this machine's {} of {}, tacit moves it to {}, with any other such files. To "
+        "bring them back, run:\n  {}",
+        path.string(), format_time(time_of(path)), aside.string(),
+        settings_.restore_command({"--from", aside})));
+  }
+  const fs::path target = aside / path.lexically_relative(aside.parent_path());
+  fs::create_directories(target.parent_path());
+  if (rename_to_free_name(path, target)) {  // the name is taken, or the file is on another file system
+    remove_empty_parents(target, aside);
+    return false;
+  }
+  sync_directory(target.parent_path());
+  return true;
 }
 
 // Creates the directory beside the file and moves it upward, which shows where the file can follow.

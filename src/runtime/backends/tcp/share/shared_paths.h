@@ -24,11 +24,10 @@ class SharedPaths {
   // Returns whether the mirror's latest checkpoint has replaced one of the ledger's copies.
   [[nodiscard]] bool is_superseded(const Entry& copy) const;
 
-  // Writes the `outdated` entries of the first machine's `files`, and clears away tacit's copies of any
-  // other files. `save` is that of the first machine's offer.
-  void install(const Manifest& files, const Manifest& outdated, const Save& save, const Fetch& fetch);
-  // Moves files aside that have no replacement, and removes the directories that become empty.
-  void set_aside(const Manifest& files);
+  // Writes the `outdated` entries of the first machine's `files`. Clears away the `abandoned` files, and
+  // tacit's copies of any that the first machine lacks. `save` is that of the first machine's offer.
+  void install(const Manifest& files, const Manifest& outdated, Manifest abandoned, const Save& save,
+               const Fetch& fetch);
   // Returns to a checkpoint of the mirror, and moves aside the parts of later ones.
   void restore(const Checkpoint& checkpoint);
   // Returns the files that have been moved to an aside directory to their former places.
@@ -47,8 +46,14 @@ class SharedPaths {
   void remove_staged() const;
   // Frees the entry's path. Deletes only a superseded copy of tacit's own, and moves anything else aside.
   void vacate(const Entry& entry);
+  // Notes the files that this change may move aside, before it moves the first.
+  void plan_moves(const std::vector<std::filesystem::path>& paths);
+  // Writes the ledger at the end of a change.
+  void finish();
   // Prefers an aside directory in `top`, and otherwise the closest one to it on the file's own file system.
   void move_aside(const std::filesystem::path& path, const std::filesystem::path& top);
+  // Returns false if the file cannot go there.
+  bool try_move(const std::filesystem::path& path, const std::filesystem::path& aside);
   [[nodiscard]] std::filesystem::path create_aside(const std::filesystem::path& path,
                                                    const std::filesystem::path& top) const;
 
@@ -62,7 +67,8 @@ class SharedPaths {
   const std::string staging_prefix_;
   Ledger ledger_;
   Roots roots_;  // as redirected
-  std::vector<std::filesystem::path> asides_;
+  std::vector<std::int64_t> planned_times_ns_;
+  std::set<std::filesystem::path> used_asides_;  // whose command has been printed
 };
 
 }  // namespace tacit::tcp

@@ -12,8 +12,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from typing import NoReturn
 
 from ._startup import sitecustomize as children
 
@@ -28,14 +26,13 @@ _CLUSTER_VARIABLES = (
     "NNODES NODE_RANK PET_NNODES PET_NODE_RANK PET_MASTER_ADDR PET_MASTER_PORT PET_RDZV_ENDPOINT "
     "PET_RDZV_BACKEND PET_MAX_RESTARTS"
 ).split()
-_FORWARDED_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"
 
 
 def main() -> None:
     separator = sys.argv.index("--")
-    for name in _FORWARDED_SIGNALS:  # the launcher sends them to the whole process group
-        if signal.getsignal(signal.Signals[name]) != signal.SIG_IGN:
-            signal.signal(signal.Signals[name], lambda *_: None)
+    for number in children.FORWARDED_SIGNALS:  # the launcher sends them to the whole process group
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
     for name in _CLUSTER_VARIABLES:
         os.environ.pop(name, None)
     with tempfile.TemporaryDirectory(prefix="tacit-") as directory:
@@ -52,34 +49,6 @@ def process_tree(pid: int) -> list[int]:
         for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
             found += path.read_text().split()
     return [pid, *(one for child in found for one in process_tree(int(child)))]
-
-
-@contextlib.contextmanager
-def reporting_success() -> Iterator[None]:
-    """In a worker of the command, record if the block succeeds. Elsewhere, do nothing.
-
-    Only the command's launcher sees a worker's exit code, and a shell script may discard it. A
-    crash leaves no chance to report anything, so a worker counts as failed until it reports.
-    """
-    path = os.environ.pop(children.WORKER_FILE, None)
-    if path is None:
-        yield
-        return
-    pid = os.getpid()
-    exit_at_once = os._exit
-
-    def report(code: int) -> None:
-        if os.getpid() == pid:  # a fork of the script is not a rank
-            with contextlib.suppress(FileNotFoundError):  # the command has exited
-                pathlib.Path(path).write_text("" if code else "succeeded")
-
-    def report_and_exit(status: int) -> NoReturn:
-        report(status)
-        exit_at_once(status)
-
-    os._exit = report_and_exit  # with which some scripts avoid a slow shutdown
-    yield
-    report(0)
 
 
 def _run(command: list[str], directory: pathlib.Path) -> int | str:

@@ -108,7 +108,14 @@ dist.init_process_group("gloo")
 dist.barrier()
 act("late")
 """
-CRASHES = ["1 / 0", "sys.exit(1)", "os._exit(1)", "os.kill(os.getpid(), 9)", "ctypes.string_at(0)"]
+CRASHES = [
+    "1 / 0",
+    "sys.exit(1)",
+    "os._exit(1)",
+    "os.kill(os.getpid(), 9)",
+    "ctypes.string_at(0)",
+    "sys.at_shutdown = type('Crash', (), {'__del__': lambda _, abort=os.abort: abort()})()",
+]
 
 
 def ignoring_exit_code(*arguments):
@@ -144,6 +151,7 @@ def test_a_crash_restarts_the_job_although_the_command_succeeds(tmp_path):
     [
         "os._exit(0)",
         pytest.param("sys.exit()", marks=full),
+        pytest.param("os.execlp('true', 'true')", marks=full),
         pytest.param("os.wait() if os.fork() else os._exit(1)", marks=full),
     ],
 )

@@ -12,6 +12,7 @@ import importlib
 import json
 import mmap
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
@@ -28,10 +29,17 @@ NO_WORKERS = (
     "becomes a rank. With `accelerate launch`, put `-m torch.distributed.run` before the script"
 )
 # A JSON object with the "variables" of the machine's first rank, the "options" of tacit.run, and
-# the "directory" in which each worker creates a file.
+# the "directory" in which each worker creates a file. That stays empty unless the rank succeeds.
 COMMAND = "TACIT_COMMAND"
-# The path of that file. It stays empty unless the worker succeeds.
-WORKER_FILE = "TACIT_WORKER_FILE"
+FORWARDED_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+_PR_SET_PDEATHSIG = 1
 _DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 # The path of a file that exists until the rank trains. A child that has been refused writes to it.
 _MARKER = "TACIT_CHILD_MARKER"
@@ -129,14 +137,14 @@ class _ImportObserver:
 
 
 def _become_rank(command: dict[str, Any]) -> NoReturn:
-    """Replace a launcher's worker with a rank of the job that runs the same script."""
+    """Let a launcher's worker run its script as a rank of the job."""
     local_rank = int(os.environ["LOCAL_RANK"])
     variables = command["variables"]
     _check_worker(int(variables["LOCAL_WORLD_SIZE"]))
     rank = str(int(variables["RANK"]) + local_rank)
-    os.environ[WORKER_FILE] = os.path.join(command["directory"], f"worker.{rank}")
+    report = os.path.join(command["directory"], f"worker.{rank}")
     try:
-        open(os.environ[WORKER_FILE], "x").close()
+        open(report, "x").close()
     except FileExistsError:
         _stop(
             "the command has started its workers a second time. Give each training its own "
@@ -153,7 +161,44 @@ def _become_rank(command: dict[str, Any]) -> NoReturn:
         flags = [flag for flag in flags if flag != "-m"]
         script = ["-m", script[0].removeprefix("-m")]
     words = [*flags, "-m", "tacit.run", *command["options"], *script, "--", *sys.argv[1:]]
-    os.execv(sys.executable, [sys.executable, *words])
+    code = _run_rank([sys.executable, *words])
+    with contextlib.suppress(FileNotFoundError), open(report, "w") as file:  # if the command runs
+        file.write("" if code else "succeeded")
+    if code < 0:  # the launcher names the signal
+        with contextlib.suppress(OSError):  # SIGKILL has no handler
+            signal.signal(-code, signal.SIG_DFL)
+        signal.raise_signal(-code)
+    os._exit(code)
+
+
+def _run_rank(words: list[str]) -> int:
+    """Run a child that receives this process's signals, and dies with it. Return its exit code.
+
+    Only a parent sees an exit code, and the command may discard that of its worker. The child has
+    its own session, so that it does not receive a signal to this process's group twice.
+    """
+    import ctypes
+    import resource
+
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
+    parent = os.getpid()
+    if (child := os.fork()) == 0:
+        os.setsid()
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:
+            os._exit(1)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        os.execv(words[0], words)
+
+    def forward(number: int, _frame: object) -> None:
+        with contextlib.suppress(ProcessLookupError):  # it has exited, or has no session yet
+            os.killpg(child, number)
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would replace the child's
+    for number in FORWARDED_SIGNALS:
+        signal.signal(number, forward)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
 def _check_worker(expected: int) -> None:

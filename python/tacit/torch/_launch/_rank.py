@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from ..._command import reporting_success
 from ..._errors import ConfigError, Error, PeerLostError, above_progress_bars, inform, warn
 from ..._startup import sitecustomize as children
 from .. import _internals
@@ -34,7 +33,6 @@ NEWEST_TESTED_TORCH = 2, 16
 _CHILD_WORK_S = 0.5  # less than an import of PyTorch
 
 
-@reporting_success()
 def main() -> None:
     parser = argparse.ArgumentParser(
         "torchrun [OPTION...] -m tacit.run",

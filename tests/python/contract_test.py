@@ -627,7 +627,8 @@ def train_with_and_without_a_closure(event):
 @pytest.mark.parametrize(
     "event",
     ["clamp", "mask", "mask in the closure", "second pass", "state_dict", "exception"]
-    + ["third party: clamp", "third party: second pass", "third party: state_dict"],
+    + ["third party: clamp", "third party: second pass", "third party: state_dict"]
+    + ["third party: exception"],
 )
 def test_a_closure_trains_like_a_pass_before_the_step(event):
     ranks = launch.attempt(

@@ -37,6 +37,7 @@ class StepObserver(Protocol):
     def after_backward(self, loss: torch.Tensor | None) -> None: ...
     def before_step(self, optimizer: Optimizer) -> None: ...
     def after_step(self, optimizer: Optimizer) -> None: ...
+    def cancel_step(self, optimizer: Optimizer) -> None: ...
 
 
 def install(training: Training) -> None:
@@ -93,17 +94,27 @@ def observe_steps(observer: StepObserver) -> None:
         hooks[key] = after_step
         hooks.move_to_end(key, last=False)
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is None or not _calls_closure_first(optimizer):
+        closure = closure if callable(closure) else None  # some optimizers take a loss there
+        is_deferred = closure is not None and _calls_closure_first(optimizer)
+        if not is_deferred:
             observer.before_step(optimizer)
+        if closure is None:
             return None
 
-        def run_closure() -> Any:
-            """Let `step(closure)` mean the same as `closure()` followed by `step()`."""
-            loss = closure()
-            uncompiled(observer.before_step)(optimizer)
+        def run_closure(*closure_args: Any, **closure_kwargs: Any) -> Any:
+            """Where possible, let `step(closure)` mean the same as `closure()` and `step()`."""
+            try:
+                loss = closure(*closure_args, **closure_kwargs)
+            except BaseException:  # the script may catch it, as after running out of memory
+                observer.cancel_step(optimizer)
+                raise
+            if is_deferred:
+                uncompiled(observer.before_step)(optimizer)
             return loss
 
-        return (optimizer,), kwargs | {"closure": run_closure}
+        if len(args) > 1:
+            return (optimizer, run_closure, *args[2:]), kwargs
+        return args, kwargs | {"closure": run_closure}
 
     key = register_optimizer_step_pre_hook(uncompiled(before_step)).id
 

@@ -255,6 +255,13 @@ class Training:
                 part.before_step()
         self._running.add(optimizer)
 
+    def cancel_step(self, optimizer: Optimizer) -> None:
+        """Note that the optimizer's closure has raised an exception."""
+        self._running.discard(optimizer)
+        self.usage.is_distributing = False
+        for part in self._parts_of(optimized_parameters(optimizer)):
+            part.cancel_step()
+
     def after_step(self, optimizer: Optimizer) -> None:
         self._running.discard(optimizer)
         self.usage.is_distributing = False

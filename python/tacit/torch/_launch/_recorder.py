@@ -90,6 +90,9 @@ class Recorder:
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         pass
 
+    def cancel_step(self, optimizer: torch.optim.Optimizer) -> None:
+        pass
+
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         passes = self._pending
         self._pending = []

@@ -92,6 +92,9 @@ class Exchange:
         self._show_own()
         self._is_optimizer_running = True
 
+    def cancel_step(self) -> None:
+        self._is_optimizer_running = False
+
     def after_step(self) -> None:
         self._is_optimizer_running = False
         self._is_in_step = False

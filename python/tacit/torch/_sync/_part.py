@@ -124,6 +124,10 @@ class Part:
         if self._exchange:
             self._exchange.before_step()
 
+    def cancel_step(self) -> None:
+        if self._exchange:
+            self._exchange.cancel_step()
+
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         self._gradients = self._sampler.gradients()
         self._collectives.clock += 1

@@ -47,10 +47,11 @@ std::optional<Entry> ConflictFinder::find_newer_file(const SharedPaths& paths,
                                                      const Manifest& outdated) const {
   constexpr std::int64_t last_lines_ns = 60 * ns_per_s;  // the launcher's own output may go to a log
   const std::int64_t end_ns = JobPeriod::end_ns(settings_.mirror);
+  const std::int64_t end_of_logs_ns = JobPeriod::end_of_any_ns(settings_.mirror) + last_lines_ns;
   for (const Entry& file : outdated) {
     std::optional<Entry> own = read_status(file, settings_.roots);
     if (!own || own->modified_ns <= file.modified_ns) continue;
-    const bool is_from_job = own->modified_ns <= end_ns + (file.is_log() ? last_lines_ns : 0);
+    const bool is_from_job = own->modified_ns <= (file.is_log() ? end_of_logs_ns : end_ns);
     // After a job under another first machine, only a log is known not to be the newest checkpoint.
     const bool is_expected = (is_from_job || paths.is_own_copy(file)) && (has_same_source_ || file.is_log());
     if (!is_expected) return own;

@@ -2,6 +2,8 @@
 
 #include <fcntl.h>
 
+#include <algorithm>
+
 #include "backends/tcp/share/manifest.h"
 
 namespace tacit::tcp {
@@ -29,6 +31,16 @@ void JobPeriod::end() {
 
 std::int64_t JobPeriod::end_ns(const std::filesystem::path& mirror) {
   return read_status({.name = period_file_name}, {mirror}).value_or(Entry()).modified_ns;
+}
+
+std::int64_t JobPeriod::end_of_any_ns(const std::filesystem::path& mirror) {
+  std::int64_t latest_ns = end_ns(mirror);
+  std::error_code unreadable;
+  for (const std::filesystem::path& other :
+       std::filesystem::directory_iterator(mirror.parent_path(), unreadable)) {
+    if (other.filename().native().starts_with(private_prefix)) latest_ns = std::max(latest_ns, end_ns(other));
+  }
+  return latest_ns;
 }
 
 }  // namespace tacit::tcp

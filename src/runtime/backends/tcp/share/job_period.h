@@ -18,6 +18,8 @@ class JobPeriod {
   void end();
   // Returns the recorded time, or 0 if no script has been started.
   [[nodiscard]] static std::int64_t end_ns(const std::filesystem::path& mirror);
+  // Also covers the jobs with other lists of paths, whose mirrors are beside this one.
+  [[nodiscard]] static std::int64_t end_of_any_ns(const std::filesystem::path& mirror);
 
  private:
   File file_;

@@ -58,6 +58,7 @@ nav:
   - Concepts:
       - Methods: concepts/methods.md
       - The auto method: concepts/update-rule.md
+      - Edits: concepts/edits.md
       - Architecture: concepts/architecture.md
       - Membership: concepts/membership.md
       - Mirrors: concepts/mirrors.md

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 from model import make_model
-from tacit.torch._sync._model import SiteModel
-from tacit.torch._sync._sharded import ShardedState
+from tacit.torch._sync._edits import Edits
+from tacit.torch._sync._passes import Passes
 
 # With a period of 1, all rows have weights after the warm-up.
 WARM_UP, STEPS = 14, 16
@@ -61,8 +61,9 @@ class NoisyAdamW(torch.optim.AdamW):
 
 
 def main():
-    ShardedState.run = turn()(ShardedState.run)
-    SiteModel.show = turn()(SiteModel.show)
+    Passes.run = turn()(Passes.run)
+    Edits.before_forward = turn()(Edits.before_forward)
+    Edits.after_step = turn()(Edits.after_step)
     dist.init_process_group("gloo")
     module = make_model()
     parameters = list(module.parameters())

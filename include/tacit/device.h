@@ -29,20 +29,14 @@ typedef struct tacit_range {
   size_t first;
 } tacit_range;
 
-/* `weight` times consecutive blocks of the `sparse` codec; see docs/reference/wire-format.md. */
+/* `weight` times consecutive blocks of the `sparse` codec; see docs/reference/wire-format.md. With the
+ * setting `segments`, a term consists of whole segments, and each of them begins a new block. */
 typedef struct tacit_sparse_term {
   size_t first, size; /* the elements of the model */
   size_t group_size;
   float weight;
   void* data; /* in host memory */
 } tacit_sparse_term;
-
-/* Whole blocks of a message, in host memory. Their change is model - (shared + drift). */
-typedef struct tacit_piece {
-  size_t first, size;
-  float *model, *shared, *residual;
-  unsigned short* drift; /* bfloat16 */
-} tacit_piece;
 
 /* A matrix whose rows are weighted in a pass. A row's moment is the optimizer's moving average of its squared
  * gradient, divided by the mean over the rows, or NaN if it is unknown. Its weight is
@@ -74,7 +68,7 @@ typedef enum tacit_pass_kind {
    * change = 0 */
   TACIT_PASS_SEND = 0,
   /* residual = residual + own
-   * drift = share * residual */
+   * drift = 0 */
   TACIT_PASS_APPLY = 1,
   TACIT_PASS_COMMIT = 2, /* Adds the residual to the shared model, and then resets. */
   TACIT_PASS_RESET = 3,  /* Clears the residual, the drift and the change. */
@@ -92,13 +86,14 @@ typedef struct tacit_pass {
   float factor, decay, lead, share, keep;
   size_t sample_stride, sample_count;
   double mean_norm; /* an estimate of the length of `mean`, which is equal on all ranks */
+  /* Earlier updates of the elements from `held_first` on, which the session holds until a later round. If the
+   * caller has overwritten some of those weights, it should set their updates to zero. */
+  float* held;
+  size_t held_first, held_size;
   /* The results, which are zero on entry. */
   float* samples;      /* the elements of the change at multiples of `sample_stride` */
   double squared_norm; /* of the change */
   double queued_s;     /* the time for which the pass has waited for earlier work on a device */
-  /* Nonzero if TACIT_PASS_SEND has left out some of `mean`, because the caller has overwritten those weights.
-   * The session then drops any earlier updates that it still holds. */
-  int is_overwritten;
 } tacit_pass;
 
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
@@ -151,18 +146,66 @@ typedef int (*tacit_moment_callback)(void* user, size_t tensor, float* moments);
  * tacit_start. Returns a tacit_status. */
 int tacit_set_moment_callback(tacit_session* session, tacit_moment_callback read, void* user);
 
-/* The steps of a pass in host memory. A term must be one of a pass, or some of its blocks. */
+/* The following types and functions implement the passes in host memory. */
 
-/* Runs TACIT_PASS_SEND on a piece, once the matrices have their own moments. Stores the piece's samples, and
- * returns the squared norm of its change. */
-double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece);
-/* If the piece's model is bitwise equal to its shared model, adds the drift to it and returns 1. Otherwise
- * leaves it as it was, and returns 0. The piece may have any range, and needs no residual. */
-int tacit_add_drift(const tacit_piece* piece);
-/* Encodes the term's `size` values, and replaces them with the compression error. */
-void tacit_encode_sparse(const tacit_sparse_term* term, float* values);
-/* Adds a term to `sum`, which holds `size` elements of the model from `first` on. */
-void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum);
+/* Consecutive elements of one tensor. All fields have 64 bits, so that a GPU's kernels can read the same
+ * table. */
+typedef struct tacit_segment {
+  void* weights;
+  size_t dtype; /* a tacit_dtype other than TACIT_FLOAT64 */
+  size_t size;
+  size_t first;      /* its first element in the model */
+  size_t offset;     /* its first element in the vectors of the tacit_state */
+  size_t tensor;     /* the index of its tensor */
+  size_t is_encoded; /* by this process; otherwise another one with the same weights encodes it */
+  /* Unless `columns` is 0, element i has the row weight with the index row + (column + i) / columns. */
+  size_t row, column, columns;
+} tacit_segment;
+
+/* The state of the weights that one process holds. Its *own weights* are shared + drift + progress, rounded
+ * to the segment's type after each addition. */
+typedef struct tacit_state {
+  const tacit_segment* segments;
+  size_t segment_count;
+  float *shared, *residual;
+  unsigned short* drift; /* bfloat16 */
+  float* progress;       /* null stands for zeros */
+  size_t threads;
+} tacit_state;
+
+/* Whole messages of one format, each `stride` bytes after the previous one. */
+typedef struct tacit_messages {
+  void* data;
+  size_t count, stride, group_size;
+  const float* weights;  /* by message */
+  const size_t* offsets; /* of each segment's bytes within a message */
+} tacit_messages;
+
+/* The inputs of TACIT_PASS_SEND. */
+typedef struct tacit_round {
+  tacit_messages own, mean;         /* `own` has at most one message */
+  const float *fractions, *factors; /* of weight decay, by tensor */
+  const float* row_weights;
+  float factor, decay, lead, share, keep;
+  size_t sample_stride;
+  float* samples;
+} tacit_round;
+
+/* Replaces the shared model in each segment with the own weights. If a segment has any other value, leaves it
+ * as it is, and sets its element of `differs`. */
+void tacit_show_own(const tacit_state* state, unsigned char* differs);
+/* Sets the element of `differs` for each segment that does not hold the own weights. */
+void tacit_compare_own(const tacit_state* state, unsigned char* differs);
+/* Writes the shared model to the segments. If the state has `progress`, first stores there by how much they
+ * differ from shared + drift. */
+void tacit_show_shared(const tacit_state* state);
+/* Runs TACIT_PASS_SEND on the segments that this process encodes if `encodes` is nonzero, and otherwise on
+ * the others, whose part of the own message must exist already. Writes the new shared model to them. Returns
+ * the squared norm of their change. */
+double tacit_send(const tacit_state* state, const tacit_round* round, int encodes);
+/* Multiplies a float32 vector of the state by each tensor's factor, and adds the messages. */
+void tacit_add_messages(const tacit_state* state, const tacit_messages* messages, const float* factors,
+                        float* vector);
 /* Returns the checksum of `values`, which are `size` elements of the model from `first` on: the sum of
  * (2 i + 1) * bits(i) modulo 2^64, where bits(i) is element i of the model as a signed 32-bit integer. */
 unsigned long long tacit_checksum(size_t first, size_t size, const float* values);

@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 18
+#define TACIT_ABI 19
 
 typedef struct tacit_session tacit_session;
 
@@ -162,6 +162,8 @@ int tacit_open(const char* method, tacit_session** session);
  *   optimizers_differ    1 if the ranks' optimizers have different states, as after an earlier session.
  *                        `auto` then never averages gradients, which would not keep the weights equal.
  *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
+ *   segments             With tacit_storage.run_pass: the ascending elements of the model, other than 0, at
+ *                        which a new block of the `sparse` codec begins; one per line.
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.

@@ -1,7 +1,7 @@
-"""Checks tacit on an accelerator, measures a round's cost there, and predicts a job's speedup.
+"""Checks tacit on an accelerator, measures a step's cost there, and predicts a job's speedup.
 
     python -m tacit.selftest [--device cuda] [--parameters 124e6] [--step-ms 200]
-                             [--sites 4] [--gbit 1]
+                             [--micro-batches 4] [--sites 4] [--gbit 1]
 
 It also trains on two local sites. As the script of a job, it checks only that job's sites:
 
@@ -13,31 +13,30 @@ import contextlib
 import json
 import logging
 import os
+import pathlib
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
+from torch.multiprocessing.spawn import spawn
 from torch.nn.parallel import DistributedDataParallel
 
-from ._ffi._callbacks import PassKind
 from ._ffi._native import PROGRAM
 from .torch import averaged_model
 from .torch._device import _streams
-from .torch._device._kernels import kernels_for
-from .torch._device._terms import Format, Term
-from .torch._device._update import Update
+from .torch._device._kernels import kernels_for, matches_host
+from .torch._device._table import Format
 from .torch._intercept._training import Training
 from .torch._job._network import Network
-from .torch._replica._flat import FlatView
+from .torch._launch._lone_site import LoneSite
 from .torch._replica._ranks import Ranks
-from .torch._sync._sharded import ShardedState
 
 
 def sparse(codec: str, rescale: str = "none") -> str:
@@ -45,10 +44,6 @@ def sparse(codec: str, rescale: str = "none") -> str:
     return f"auto(schedule=every(1), global_codec={codec}, rescale={rescale})"
 
 
-FORMATS = {
-    "sparse, 1% density": Format(100),
-    "sparse, 10% density": Format(10),
-}
 # Each has a method, and whether only `averaged_model` gives its mean.
 AVERAGES = {
     "gradient average": ("parallel", False),
@@ -56,7 +51,7 @@ AVERAGES = {
     "sparse average": (sparse("sparse(density=1)"), True),
 }
 TRAININGS = {"auto": False, "auto with FSDP2": True}
-PLANNED_COPIES = 4.0  # what `tacit plan` charges for a round with 1% density
+PLANNED_BYTES = 56  # per parameter, which `tacit plan` charges for a step with a round
 TIMEOUT_S = 300
 
 
@@ -177,80 +172,30 @@ def launch_sites(device: torch.device) -> bool:
     return subprocess.call(command, env=environment) == 0
 
 
-# The checks of one process.
+# The checks of one site.
 
 
-@contextlib.contextmanager
-def process_group(device: torch.device) -> Iterator[None]:
-    """Initialize torch.distributed for this process alone."""
-    store = torch._C._distributed_c10d.HashStore()
-    dist.init_process_group(backend_of(device), store=store, rank=0, world_size=1)
-    try:
-        yield
-    finally:
-        dist.destroy_process_group()
-
-
-class Rounds:
-    """The passes of `auto` over one vector, on a site whose messages are also the mean."""
-
-    def __init__(self, weights: torch.Tensor, layout: Format, on_device: bool) -> None:
-        ranks = Ranks([[0]], TIMEOUT_S)
-        self._weights = weights
-        self._model = FlatView([weights], ranks)
-        self._state = ShardedState(self._model, ranks, on_device, lambda _: torch.empty(0))
-        self._layout = layout
-        self._in_flight: list[Term] = []
-
-    def run(self, change: torch.Tensor) -> torch.Tensor:
-        """Take a step, apply the previous message, and return that of the change."""
-        span = self._model.span
-        self._state.local.show_own(self._model)
-        self._weights.add_(change)
-        message = torch.empty(self._layout.bytes(len(span)), dtype=torch.uint8, device="cpu")
-        own = [Term(span, 1, self._layout, message)]
-        update = Update(
-            own,
-            self._in_flight,
-            factor=1,
-            decay=1,
-            lead=0,
-            share=0,
-            keep=0,
-            matrices=[],
-            sampled=range(0),
-        )
-        self._state.run(PassKind.SEND, update, self._model)
-        self._in_flight = own
-        return message
-
-
-def matches_host(layout: Format, size: int, device: torch.device) -> bool:
-    """Return whether two rounds on the device give the host's messages and weights, bitwise."""
-    change = torch.randn(size).bfloat16().float().to(device)  # with ties
-    change[size - size // 3 :] = 0  # as for unused embeddings
-    results = []
-    for on_device in (False, True):
-        weights = torch.zeros_like(change)
-        rounds = Rounds(weights, layout, on_device)
-        results.append([rounds.run(change), rounds.run(0 * change), weights])
-    return bool(weights.any()) and all(map(torch.equal, *results))
-
-
-def check_kernels(parameters: int, device: torch.device) -> bool:
-    """Compare the device's compression with the host's."""
+def check_kernels(device: torch.device) -> bool:
+    """Compare the device's passes with the host's."""
     kernels = kernels_for(device)  # warns with the reason for a fallback
     print(f"{device}, PyTorch {torch.__version__}, kernels: {kernels.name}")
     passed = []
     if device.type == "cuda":
         problem = "training falls back to slower tensor operations"
         passed.append(report("Triton kernels", kernels.name == "Triton", problem))
-    for name, layout in FORMATS.items():
-        is_large = name == "sparse, 1% density"  # to cover more than one of the device's pieces
-        size = min(parameters, kernels.piece + 200_003) if is_large else 200_003
-        is_ok = matches_host(layout, size, device)
-        passed.append(report(name, is_ok, "the results differ from those on the host"))
+    is_ok = matches_host(kernels, device, sites=3, size=200_003)
+    passed.append(report("compression", is_ok, "the results differ from those on the host"))
     return all(passed)
+
+
+def transformer_weights(parameters: float, device: torch.device) -> torch.nn.ParameterList:
+    """Return about that many parameters, in the tensors of a transformer with 12 layers."""
+    layers = 12
+    width = max(1, round((parameters / (12 * layers)) ** 0.5))
+    matrices = (3 * width, width), (width, width), (4 * width, width), (width, 4 * width)
+    vectors = [(rows,) for rows, _ in matrices] + 4 * [(width,)]
+    shapes = layers * [*matrices, *vectors]
+    return torch.nn.ParameterList(torch.randn(shape, device=device) for shape in shapes)
 
 
 def seconds(function: Callable[[], object], device: torch.device) -> float:
@@ -265,29 +210,56 @@ def seconds(function: Callable[[], object], device: torch.device) -> float:
     return statistics.median(times)
 
 
-def time_round(arguments: argparse.Namespace, device: torch.device) -> float:
-    """Print the cost of a round, and return its seconds, which are at least those of a copy."""
-    source = torch.randn(int(arguments.parameters), device=device)
-    target = source.clone()
-    copy_s = seconds(lambda: target.copy_(source), device)
+def time_step(rank: int, arguments: argparse.Namespace, count: int, directory: str) -> None:
+    """As one of a site's ranks, time what tacit adds to a step. The first writes the result."""
+    device = select_device(arguments.device, rank)
+    store = f"file://{directory}/store"
+    dist.init_process_group(backend_of(device), store, rank=rank, world_size=count)
+    torch.manual_seed(0)
+    module = transformer_weights(arguments.parameters, device)
+    weights = [parameter.data for parameter in module]
+    updates = [1e-3 * torch.randn_like(tensor) for tensor in weights]
+    ranks = Ranks([list(range(count))], TIMEOUT_S)
+    site = LoneSite(module, ranks, arguments.sites, arguments.state_location)
+
+    def step() -> None:
+        site.begin_step(arguments.micro_batches)
+        torch._foreach_add_(weights, updates)
+        site.end_step(Format(100))
+
+    seconds(step, device)  # the first steps have further checks
+    added_s = seconds(step, device) - seconds(lambda: torch._foreach_add_(weights, updates), device)
+    copy_s = seconds(lambda: torch._foreach_copy_(weights, updates), device)
+    if rank == 0:
+        pathlib.Path(directory, "seconds").write_text(json.dumps([added_s, copy_s]))
+    dist.destroy_process_group()
+
+
+def time_site(arguments: argparse.Namespace, device: torch.device) -> float:
+    """Print what tacit adds to a step on all local devices. Return at least a copy's time."""
+    uses_all = _streams.has_streams(device) and torch.device(arguments.device).index is None
+    count = _streams.module_of(device).device_count() if uses_all else 1
+    with tempfile.TemporaryDirectory() as directory:
+        if count == 1:
+            time_step(0, arguments, count, directory)
+        else:
+            spawn(time_step, (arguments, count, directory), count)
+        added_s, copy_s = json.loads(pathlib.Path(directory, "seconds").read_text())
     copies = arguments.step_ms / 1e3 / copy_s
     print(f"A step of {arguments.step_ms:g} ms takes as long as K = {copies:.0f} model copies")
-    rounds = Rounds(target, Format(100), on_device=device.type != "cpu")
-    step_s = seconds(lambda: rounds.run(source), device)
-    round_s = step_s - seconds(lambda: target.add_(source), device)
     print(
-        f"A sparse round of {len(source):,} parameters takes {1e3 * round_s:.0f} ms, or "
-        f"{round_s / copy_s:.1f} model copies"
+        f"tacit adds {1e3 * added_s:.0f} ms to a step with a round, or {added_s / copy_s:.1f} "
+        f"model copies (ranks: {count}, micro-batches: {arguments.micro_batches})"
     )
-    return max(round_s, copy_s)
+    return float(max(added_s, copy_s))
 
 
 def predict(arguments: argparse.Namespace, round_s: float) -> str:
     """Return what `tacit plan` predicts for rounds of this cost."""
     flags = (
         f"auto --parameters {arguments.parameters:g} --step-ms {arguments.step_ms:g} --nodes "
-        f"{arguments.sites} --gbit {arguments.gbit:g} --copy-gb-per-s "
-        f"{4e-9 * arguments.parameters * PLANNED_COPIES / round_s:.3g}"
+        f"{arguments.sites} --gbit {arguments.gbit:g} --gpu-gb-per-s "
+        f"{1e-9 * arguments.parameters * PLANNED_BYTES / round_s:.3g}"
     )
     with tempfile.TemporaryDirectory() as directory:
         plan = json.loads(
@@ -324,6 +296,17 @@ def parse_arguments() -> argparse.Namespace:
         help="time of your script's step (default: %(default)g)",
     )
     parser.add_argument(
+        "--micro-batches",
+        type=int,
+        default=4,
+        help="number of backward passes in that step (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--state-location",
+        choices=["device", "host"],
+        help="where the timed steps keep their state (default: on the device if it fits)",
+    )
+    parser.add_argument(
         "--sites",
         type=int,
         default=4,
@@ -339,34 +322,38 @@ def parse_arguments() -> argparse.Namespace:
     if not (
         arguments.parameters >= 1
         and arguments.sites >= 2
-        and min(arguments.step_ms, arguments.gbit) > 0
+        and min(arguments.step_ms, arguments.gbit, arguments.micro_batches) > 0
     ):
-        parser.error("--parameters, --step-ms and --gbit must be positive, and --sites at least 2")
+        parser.error("all numbers must be positive, and --sites at least 2")
     if "LOCAL_RANK" in os.environ and Training.current is None:
         parser.error("run it without a launcher, or with `tacit launch` on at least two sites")
     return arguments
 
 
-def main() -> int:
-    """Run the checks, and return the exit code."""
-    arguments = parse_arguments()
-    device = torch.device(arguments.device)
+def select_device(name: str, local_rank: int) -> torch.device:
+    """Make a rank's device the current one, and return it."""
+    device = torch.device(name)
     if _streams.has_streams(device):
         module = _streams.module_of(device)
         if device.index is None:
-            index = int(os.environ.get("LOCAL_RANK", 0)) % module.device_count()
-            device = torch.device(device.type, index)
+            device = torch.device(device.type, local_rank % module.device_count())
         module.set_device(device)
+    return device
+
+
+def main() -> int:
+    """Run the checks, and return the exit code."""
+    arguments = parse_arguments()
+    device = select_device(arguments.device, int(os.environ.get("LOCAL_RANK", 0)))
     if Training.current:
         logging.getLogger("tacit").setLevel(logging.ERROR)  # the advice is for real training
         dist.init_process_group(backend_of(device))
         is_ok = check_sites(Training.current.collectives.network, device)
         dist.destroy_process_group()
         return 0 if is_ok else 1
-    with process_group(device):
-        is_ok = check_kernels(int(arguments.parameters), device)
-        is_ok &= launch_sites(device)
-        print(predict(arguments, time_round(arguments, device)))
+    is_ok = check_kernels(device)
+    is_ok &= launch_sites(device)
+    print(predict(arguments, time_site(arguments, device)))
     return 0 if is_ok else 1
 
 

@@ -73,7 +73,7 @@ TEST(Sparse, SelectsTheFirstLargestElementOfEachGroup) {
 TEST(Sparse, DecodesAnyRangeOnEveryTarget) {
   const Floats v = test::normals(1000);
   const test::Encoded whole = encoded(spec(0.2), v);
-  const codec::sparse::MessageReader reader(whole.message, {50, v.size()});
+  const codec::sparse::MessageReader reader(whole.message, Chunk{50, v.size()});
   Floats expected(1110);
   std::ranges::copy(whole.decoded, expected.begin() + 50);
   test::on_every_target([&] {
@@ -84,6 +84,32 @@ TEST(Sparse, DecodesAnyRangeOnEveryTarget) {
       EXPECT_EQ(sum, expected) << size;
     }
   });
+}
+
+TEST(Sparse, EncodesEachSegmentLikeAMessageOfItsOwn) {
+  using codec::sparse::header_bytes;
+  const std::vector<std::size_t> cuts = {5, 10, 12, 700, 1010, 2000};
+  const codec::sparse::Extent extent({10, 1000}, cuts);
+  const Floats v = test::normals(1000);
+  Bytes expected_blocks;
+  Floats expected_values;
+  for (const auto& [begin, end] : {std::pair(0, 2), std::pair(2, 690), std::pair(690, 1000)}) {
+    const test::Encoded part = encoded(spec(0.2), Floats(v.begin() + begin, v.begin() + end));
+    std::copy(part.message.begin() + header_bytes, part.message.end(), std::back_inserter(expected_blocks));
+    std::ranges::copy(part.decoded, std::back_inserter(expected_values));
+  }
+  Bytes message(codec::sparse::message_bytes({5}, extent));
+  const codec::sparse::MessageWriter writer({5}, extent, message);
+  Floats input = v;
+  writer.encode(10, buffer_of(input));
+  EXPECT_EQ(Bytes(message.begin() + header_bytes, message.end()), expected_blocks);
+  Floats decoded(v.size());
+  writer.add_to(10, 1, buffer_of(decoded));
+  EXPECT_EQ(decoded, expected_values);
+
+  const std::size_t second_scale = header_bytes + writer.format().bytes(2);
+  message[second_scale + 1] = std::byte{0xff};
+  EXPECT_THROW(writer.validate(), Error);
 }
 
 TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
@@ -120,7 +146,7 @@ TEST(Sparse, LargerBudgetsAreFilledAndReduceTheError) {
   for (const double budget : {0.02, 0.07, 0.1, 0.3, 0.5, 1.0, 1.2, 1.7, 2.5}) {
     Bytes message(codec::sparse::bytes_within(v.size(), budget));
     Floats input = v;
-    codec::sparse::MessageWriter(codec::sparse::format_within(v.size(), budget), {0, v.size()}, message)
+    codec::sparse::MessageWriter(codec::sparse::format_within(v.size(), budget), Chunk{0, v.size()}, message)
         .encode(0, buffer_of(input));
     EXPECT_GT(8 * double(message.size()) / double(v.size()), 0.84 * budget);
     Floats error = v;

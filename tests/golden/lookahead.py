@@ -47,7 +47,7 @@ class UpdateScale:
     def __init__(self, restores_length):
         self.restores_length, self.gain, self.margin = restores_length, 1, np.inf
         self.diversity = 1
-        self.own = self.common = self.usual = 0
+        self.own = self.common = self.usual = self.rounds = 0
 
     def observe(self, u, key):
         """Updates s from a completed round. u holds each node's update divided by the sum of its
@@ -64,7 +64,10 @@ class UpdateScale:
         energy = (u**2).sum() / nodes
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
-        if energy > 16 * usual:
+        self.rounds += 1
+        if energy > 16 * usual and self.rounds <= 4:
+            self.gain, self.usual = min(1.01 * self.gain, 1), energy
+        elif energy > 16 * usual:
             self.gain, self.usual = max(self.gain / 2, 1 / 16), energy
         else:
             self.gain, self.usual = (

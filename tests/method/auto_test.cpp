@@ -516,9 +516,9 @@ TEST(Auto, RejectsSettingsThatItCannotAdapt) {
 
 TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers) {
   UpdateScale adam(true), coherent(true), sgd(false);
-  adam.observe({1, 1, 0.25});
-  coherent.observe({1, 1, 1});
-  sgd.observe({1, 1, 0.25});
+  adam.observe({1, 1, 0.25}, 1);
+  coherent.observe({1, 1, 1}, 1);
+  sgd.observe({1, 1, 0.25}, 1);
   EXPECT_EQ(adam.factor(1, 4), 2);
   EXPECT_EQ(coherent.factor(1, 4), 1);
   EXPECT_EQ(sgd.factor(1, 4), 1);
@@ -526,7 +526,7 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
 
 TEST(UpdateScale, LengthensPersistentUpdatesUpToIndependentOnes) {
   UpdateScale scale(true);
-  scale.observe({1, 1.25, 1});
+  scale.observe({1, 1.25, 1}, 1);
   EXPECT_EQ(scale.factor(0, 4), scale.factor(1, 4));
   EXPECT_EQ(scale.factor(5, 4), 1.5);
   EXPECT_EQ(scale.factor(100, 4), 2);
@@ -536,10 +536,20 @@ TEST(UpdateScale, EstimatesTheCorrelationOfTwoNodes) {
   // Four unit vectors with correlation r have a mean whose squared length is (1 + 3 r) / 4.
   for (const double correlation : {-0.2, 0.0, 0.3, 1.0}) {
     UpdateScale scale(false);
-    scale.observe({1, 1, (1 + 3 * correlation) / 4});
+    scale.observe({1, 1, (1 + 3 * correlation) / 4}, 1);
     EXPECT_NEAR(scale.correlation(4), std::max(0.0, correlation), 1e-12);
   }
   EXPECT_EQ(UpdateScale(false).correlation(4), 1) << "before the first round";
+}
+
+TEST(UpdateScale, BacksOffOnlyAfterTheFirstRounds) {
+  UpdateScale scale(false);
+  long round = 0;
+  for (const double energy : {1e-6, 1e-3, 1.0, 1.0, 1.0})
+    EXPECT_FALSE(scale.observe({energy, 1, 1}, ++round));
+  EXPECT_EQ(scale.factor(1, 4), 1);
+  EXPECT_TRUE(scale.observe({20, 1, 1}, ++round));
+  EXPECT_EQ(scale.factor(1, 4), 0.5);
 }
 
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.

@@ -41,10 +41,19 @@ TEST(Plan, ConsidersAllApplicableRecipesByDefault) {
 }
 
 TEST(Plan, PredictsThatAGpuHidesTheRoundsOfAuto) {
-  const json plan = run_plan({"auto", "--parameters", "124e6", "--step-ms", "200", "-n", "4",
-                              "--copy-gb-per-s", "300", "--gbit", "1"});
+  const auto plan_with = [](std::vector<std::string> flags) {
+    flags.insert(flags.begin(),
+                 {"auto", "--parameters", "124e6", "--step-ms", "200", "-n", "4", "--gbit", "1"});
+    return run_plan(flags);
+  };
+  const json plan = plan_with({});
+  constexpr double passes_s = 56 * 124e6 / 900e9;
+  EXPECT_GT(plan["methods"][0]["step_s"], 0.2 + 0.9 * passes_s);
   EXPECT_LT(plan["methods"][0]["step_s"], 1.1 * 0.2);
   EXPECT_EQ(plan["recommendation"]["recipe"], "auto");
+  for (const char* slow : {"0", "30"})  // a CPU, and state in host memory
+    EXPECT_GT(plan_with({"--gpu-gb-per-s", slow})["methods"][0]["time_s"],
+              1.3 * plan["methods"][0]["time_s"].get<double>());
 }
 
 TEST(Plan, AcceptsParameterCountInsteadOfTask) {

@@ -79,8 +79,8 @@ def test_the_block_holds_the_mean_of_the_sites_and_restores_their_own(machines, 
 
 
 def test_with_auto_the_block_changes_only_the_running_statistics():
-    for one in launch.attempt(visit_average, [2, 1], {"method": launch.planned({"bits": 3})}):
-        own, average = one["result"]
+    ranks = launch.attempt(visit_average, [2, 1], {"method": launch.planned({"bits": 3})})
+    for own, average in launch.results_of(ranks):
         assert {name for name in own if own[name] != average[name]} == {
             "1.running_mean",
             "1.running_var",

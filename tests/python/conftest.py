@@ -28,21 +28,22 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 def pytest_addoption(parser):
     parser.addoption(
         "--device",
-        default="strict",
-        help="Accelerator for the device tests, such as cuda (default: a stand-in on the CPU)",
+        default="stand-in",
+        help="Accelerator for the device tests, such as cuda (default: a stand-in for CUDA)",
     )
 
 
 @pytest.fixture
 def device(request):
     name = request.config.getoption("device")
+    if name == "stand-in":
+        return name if importlib.import_module("cuda_stand_in").is_available() else "strict"
     if name != "strict" and getattr(importlib.import_module("torch"), name).device_count() < 2:
         pytest.fail(f"these tests need two {name} devices")
     return name
 
 
 @pytest.fixture
-def strict(device):
-    if device != "strict":
-        pytest.skip("needs the checks of the stand-in")
-    return device
+def strict():
+    """The device that finds missing waits, and that has no Triton."""
+    return "strict"

@@ -42,10 +42,9 @@ class RandomScript:
     EDITS = "clamp", "mask", "shrink", "reset", "load", "rollback"
     EVENTS = "evaluate", "save", "skip_step", "stray_pass", "nothing"
 
-    def __init__(self, seed, is_sharded, is_offloaded):
+    def __init__(self, seed, is_sharded):
         self.choices = random.Random(seed)
         self.is_sharded = is_sharded
-        self.is_offloaded = is_offloaded
         self.kind = ["adamw", "sgd", "bf16", "sgd" if is_sharded else "masters"][seed % 4]
         self.dtype = torch.bfloat16 if self.kind in ("bf16", "masters") else torch.float32
         self.modules = [make_model(seed + k).to(self.dtype) for k in range(1 + seed // 4 % 2)]
@@ -79,8 +78,6 @@ class RandomScript:
                 optimizer.step()
             self.observe_weights()
             event = self.choices.choice(self.EDITS + 2 * self.EVENTS)
-            if event in self.EDITS and self.is_offloaded:
-                self.evaluate()
             getattr(self, event)()
         self.save()
         return self.observed, [value for module in self.modules for value in values_of(module)]
@@ -89,8 +86,7 @@ class RandomScript:
         return [parameter for module in self.modules for parameter in module.parameters()]
 
     def observe_weights(self):
-        if not self.is_offloaded:
-            self.observed.append(checksum_of(self.parameters()))
+        self.observed.append(checksum_of(self.parameters()))
 
     def loss(self, models, **options):
         def predict(inputs):
@@ -156,12 +152,12 @@ class RandomScript:
         pass
 
 
-def random_scripts(seeds, is_sharded=False, is_offloaded=False):
-    return [RandomScript(seed, is_sharded, is_offloaded).run() for seed in seeds]
+def random_scripts(seeds, is_sharded=False):
+    return [RandomScript(seed, is_sharded).run() for seed in seeds]
 
 
 def check_random_scripts(machines, flags, seeds=range(8), state_location=None, **options):
-    options |= {"state_location": state_location, "is_offloaded": state_location == "host"}
+    options |= {"state_location": state_location}
     ranks = launch.attempt(random_scripts, machines, flags, seeds=list(seeds), **options)
     first, *others = launch.results_of(ranks)
     for other in others:
@@ -169,16 +165,14 @@ def check_random_scripts(machines, flags, seeds=range(8), state_location=None, *
             assert own == expected, f"seed {seed}"
 
 
-@pytest.mark.parametrize("state_location", [None, "host"])
 @pytest.mark.parametrize("is_periodic", [False, True], ids=["auto", "period 3"])
-def test_ranks_have_equal_weights_between_steps(is_periodic, state_location):
+def test_ranks_have_equal_weights_between_steps(is_periodic):
     flags = {"method": PERIODIC} if is_periodic else sparse()
-    check_random_scripts((2, 1), flags, state_location=state_location)
+    check_random_scripts((2, 1), flags)
 
 
-@pytest.mark.parametrize("state_location", [None, pytest.param("host", marks=pytest.mark.full)])
-def test_sharded_ranks_have_equal_weights_between_steps(state_location):
-    check_random_scripts((2, 2), {"method": PERIODIC}, range(4), state_location, is_sharded=True)
+def test_sharded_ranks_have_equal_weights_between_steps():
+    check_random_scripts((2, 2), {"method": PERIODIC}, range(4), is_sharded=True)
 
 
 @pytest.mark.full
@@ -223,7 +217,11 @@ def fill_the_device(bytes_per_parameter):
         del activations
         optimizer.step()
     saved = checksum_of(module.state_dict().values())
-    return parts()[0]._driver.model.is_offloaded, saved, float(module.flat().mean())
+    return (
+        parts()[0]._driver.lookahead.state.placement.is_offloaded,
+        saved,
+        float(module.flat().mean()),
+    )
 
 
 def test_a_full_device_keeps_the_state_on_the_host(strict):
@@ -231,7 +229,7 @@ def test_a_full_device_keeps_the_state_on_the_host(strict):
     first, second = ranks = launch.attempt(fill_the_device, bytes_per_parameter=6, **options)
     (is_offloaded, _, mean), _ = launch.results_of(ranks)
     assert is_offloaded and mean < 0 and first["result"] == second["result"]
-    assert ["keeps it in host memory" in message for message in first["warnings"]] == [True]
+    assert ["keeps state in host memory" in message for message in first["warnings"]] == [True]
 
 
 @pytest.mark.full
@@ -272,19 +270,13 @@ SCATTERING = {"bits": 0.3, "scatters": True}
 
 
 @pytest.mark.parametrize(
-    ("plan", "skips_step", "state_location"),
-    [
-        ({"bits": 0.1}, False, None),
-        ({"bits": 0.3, "to": 4}, True, None),
-        ({"bits": 0.3}, False, "host"),
-        (SCATTERING, False, None),
-    ],
-    ids=["sparse", "after a skipped step", "state on the host", "scattered"],
+    ("plan", "skips_step"),
+    [({"bits": 0.1}, False), ({"bits": 0.3, "to": 4}, True), (SCATTERING, False)],
+    ids=["sparse", "after a skipped step", "scattered"],
 )
-def test_pending_updates_do_not_undo_a_rollback(plan, skips_step, state_location):
-    flags = {"method": launch.planned(plan)}
+def test_pending_updates_do_not_undo_a_rollback(plan, skips_step):
     ranks = launch.attempt(
-        roll_back, (2, 1), flags, state_location=state_location, skips_step=skips_step
+        roll_back, (2, 1), {"method": launch.planned(plan)}, skips_step=skips_step
     )
     for before, highest in launch.results_of(ranks):
         assert highest < 1.05 * before
@@ -483,26 +475,10 @@ def move_scalars():
 
 
 def test_a_round_receives_what_the_limits_have_withheld():
-    (plain, clamped), _ = launch.run(move_scalars, flags={"method": PERIODIC})
+    (plain, clamped), _ = launch.results_of(
+        launch.attempt(move_scalars, flags={"method": PERIODIC})
+    )
     assert plain[0] < 0 and clamped == pytest.approx(plain, abs=1e-4)
-
-
-def clamp_with_the_state_on_the_host():
-    model = DistributedDataParallel(wide_model())
-    optimizer = adam(model.parameters())
-    bounds = [float(weights.detach().abs().max()) for weights in model.parameters()]
-    for step in range(45):
-        train(model, optimizer, [step])
-        for weights, bound in zip(model.parameters(), bounds):
-            weights.data.clamp_(-bound, bound)
-    return checksum_of(model.parameters())
-
-
-def test_a_clamp_becomes_exact_with_the_state_on_the_host():
-    options = {"machines": (2, 1), "flags": sparse(), "state_location": "host"}
-    ranks = launch.attempt(clamp_with_the_state_on_the_host, **options)
-    assert len(set(launch.results_of(ranks))) == 1
-    assert ["will become exact" in message for message in ranks[0]["warnings"]] == [True]
 
 
 def edit_one_site(steps):
@@ -872,8 +848,8 @@ def test_a_frozen_layer_gets_no_late_updates(before):
 
 
 @pytest.mark.parametrize("cycle", [[1, 0], 40 * [1] + 5 * [0]], ids=["often", "for long"])
-def test_a_layer_that_is_frozen_again_and_again_does_not_restart_the_rounds_each_time(cycle):
+def test_freezing_a_layer_does_not_restart_the_rounds(cycle):
     later = (45 * cycle)[:90]
     first, second = launch.run(freeze, flags=sparse(), frozen=10 * [0] + later)
     assert first == second
-    assert first[1] == len(later) - later.index(0)
+    assert first[1] == 10 + len(later)

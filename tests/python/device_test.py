@@ -22,12 +22,9 @@ import update_rule_test
 from master_weights_test import MasterSGD
 from tacit import selftest
 from tacit.torch._device import _staging, _streams
-from tacit.torch._device._kernels import TensorKernels
 from tacit.torch._device._stopwatch import Stopwatch
-from tacit.torch._device._terms import Term
-from tacit.torch._replica._ranks import Leader
-from tacit.torch._sync._model import SiteModel
-from tacit.torch._sync._sharded import ShardedState
+from tacit.torch._device._tensor_kernels import TensorKernels
+from tacit.torch._sync._state import State
 from training import Weights, machine, rank, take_step, values_of
 
 full = functools.partial(pytest.param, marks=pytest.mark.full)
@@ -112,11 +109,14 @@ def test_rounds_follow_the_reference(device):
 
 def fit_with_defect(defect):
     new_groups = dist.new_subgroups_by_enumeration
-    uploaded = Term.uploaded
     patches = {
         "cpu tensor": (dist, "new_subgroups_by_enumeration", lambda *args, **_: new_groups(*args)),
-        "missing wait": (_staging._PinnedBuffer, "record", mock.Mock()),
-        "wrong device": (Term, "uploaded", lambda term, _: uploaded(term, "strict:0")),
+        "missing wait": (Stopwatch, "await_device", mock.Mock(return_value=0)),
+        "wrong device": (
+            _streams,
+            "current_stream",
+            lambda _: torch.strict.current_stream("strict:0"),
+        ),
     }
     with mock.patch.object(*patches[defect]):
         return fit()
@@ -126,7 +126,7 @@ def fit_with_defect(defect):
     ("defect", "machines", "message"),
     [
         ("cpu tensor", (2, 1), "No backend type associated with device type cpu"),
-        ("missing wait", (1, 1), "the loss stays high"),
+        ("missing wait", (1, 1), "the loss stays high|missing wait|not finite"),
         ("wrong device", (1, 1), "uses strict:0"),
     ],
     ids=["cpu tensor", "missing wait", "wrong device"],
@@ -211,9 +211,7 @@ def test_groups_inherit_the_device_and_can_be_split(device):
 
 
 def check_kernels(device):
-    device = devices.select(device)
-    with selftest.process_group(device):
-        return selftest.check_kernels(1000, device)
+    return selftest.check_kernels(devices.select(device))
 
 
 def check_sites():
@@ -233,7 +231,7 @@ def self_test_device(device):
         mock.patch.dict("os.environ", LOCAL_RANK="3"),
         mock.patch.object(selftest.Training, "current", mock.Mock()),
         mock.patch.object(module, "set_device", sys.exit),
-        pytest.raises(SystemExit, match=f"{device}:{3 % module.device_count()}"),
+        pytest.raises(SystemExit, match=f"{devices.current.type}:{3 % module.device_count()}"),
     ):
         selftest.main()
 
@@ -353,12 +351,12 @@ def test_earlier_work_on_the_device_does_not_lengthen_the_period(is_reported):
 
 
 def trace_steps():
-    """Return a letter for each wait, encoding, read, move and pickle, by optimizer step."""
+    """Return a letter for each wait, encoding and read, by optimizer step."""
 
-    def trace(owner, name, letter, condition=lambda *_: True):
-        def traced(*arguments):
-            steps[-1] += letter * condition(*arguments)
-            return original(*arguments)
+    def trace(owner, name, letter):
+        def traced(*arguments, **options):
+            steps[-1] += letter
+            return original(*arguments, **options)
 
         original = getattr(owner, name)
         setattr(owner, name, traced)
@@ -369,9 +367,7 @@ def trace_steps():
     steps = [""]
     trace(strict_device._Stream, "run_until", "w")
     trace(TensorKernels, "encode", "e")
-    trace(SiteModel, "_bound_view", "r")
-    trace(ShardedState, "_change_ownership", "m", lambda state, new: new != state._ownership)
-    trace(Leader, "_broadcast", "p", lambda _, data: bool(data))
+    trace(State, "gather", "r")
     for _ in range(60):
         steps.append("")
         take_step(model, optimizer, gradient)
@@ -383,8 +379,7 @@ def test_a_round_waits_for_the_device_only_after_it_has_encoded(strict):
     flags = {"method": launch.planned({"bits": 1, "to": 10})}
     steps = launch.run(trace_steps, (2, 1), flags, device=strict)[0][20:]
     assert "r" not in "".join(steps), "a round has copied the model to the host"
-    # A new format of the messages moves some state between the ranks, through their hosts.
-    rounds = [step for step in steps if "e" in step and "m" not in step]
+    rounds = [step for step in steps if "e" in step]
     assert rounds
     assert all(step[: step.rindex("e")].count("w") == 1 for step in rounds), rounds
     assert steps.count("w") >= 25, steps

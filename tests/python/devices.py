@@ -11,6 +11,8 @@ current = torch.device("cpu")
 def select(device_type):
     """Make the local rank's device the current one, and return it."""
     global current
+    if device_type.endswith("stand-in"):  # the fork server has loaded it
+        device_type = "cuda"
     if device_type == current.type:
         return current
     index = int(os.environ.get("LOCAL_RANK", 0))

@@ -33,7 +33,8 @@ def run(function, ranks=2, flags=(), **arguments):
 
     `flags` are passed to `tacit launch`. The arguments and the results must be JSON.
     """
-    flags = [f"--nproc-per-node={ranks}", *flags, "--no-python", forked_python()]
+    python = forked_python(arguments.get("device"))
+    flags = [f"--nproc-per-node={ranks}", *flags, "--no-python", python]
     return run_launchers([flags], ranks, call_and_wait, name=name_of(function), arguments=arguments)
 
 
@@ -47,7 +48,9 @@ def run_launchers(command_lines, ranks, function, lost_machines=(), **arguments)
         (files / "call").write_text(json.dumps([name_of(function), arguments]))
         (files / "work").mkdir()
         variables = {
-            "TACIT_PYTHON": forked_python(),
+            "TACIT_PYTHON": forked_python(
+                arguments.get("device") or arguments.get("arguments", {}).get("device")
+            ),
             "TACIT_SECRET": os.urandom(32).hex(),
             "TACIT_TEST_FILES": root,
         }
@@ -114,19 +117,23 @@ def wait_until(condition, explain=str):
     return result
 
 
-@functools.cache
-def forked_python():
-    """Start the fork server, and return the path of its proxy.
+def forked_python(device=None):
+    """Return the path of the proxy for a device. The CUDA stand-in needs servers of its own."""
+    return start_server(device if device and device.endswith("stand-in") else "")
 
-    Wait for its imports, which would otherwise count against the timeouts of one test.
-    """
+
+@functools.cache
+def start_server(stand_in):
+    """Wait for the server's imports, which would otherwise count against a test's timeouts."""
+    variables = importlib.import_module("cuda_stand_in").environment() if stand_in else {}
     directory = tempfile.TemporaryDirectory()
     path = directory.name + "/socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
         process = subprocess.Popen(
-            [sys.executable, "-B", __file__, "serve", str(listener.fileno())],
+            [sys.executable, "-B", __file__, "serve", str(listener.fileno()), stand_in],
+            env=os.environ | variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             pass_fds=[listener.fileno()],
@@ -136,13 +143,16 @@ def forked_python():
         assert b"ready\n" in process.stdout, "the fork server has failed"
     proxy = pathlib.Path(directory.name, "proxy")
     command = shlex.join([sys.executable, "-S", "-B", __file__, "proxy", path])
-    proxy.write_text(f"#!/bin/sh\nexec {command}\n")
+    exports = "".join(f"export {name}={shlex.quote(variables[name])}\n" for name in variables)
+    proxy.write_text(f"#!/bin/sh\n{exports}exec {command}\n")
     proxy.chmod(0o700)
     return str(proxy)
 
 
-def serve(listener):
+def serve(listener, stand_in):
     import torch
+
+    import cuda_stand_in
 
     torch.set_num_threads(1)
     torch.multiprocessing.set_start_method("fork")  # a fork server's children would outlive a rank
@@ -154,6 +164,8 @@ def serve(listener):
         "pytest",
     ):
         importlib.import_module(module)
+    if stand_in == cuda_stand_in.COMPUTING:
+        cuda_stand_in.compute_on_cpu()
     gc.freeze()  # shortens the ranks' garbage collections
     print("ready", flush=True)
 
@@ -215,5 +227,5 @@ def run_proxy(path):
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        serve(socket.socket(fileno=int(sys.argv[2])))
+        serve(socket.socket(fileno=int(sys.argv[2])), sys.argv[3])
     sys.exit(run_proxy(sys.argv[2]))

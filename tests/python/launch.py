@@ -81,6 +81,12 @@ def run_with_gloo(function, ranks, /, **arguments):
     return job.run(call_in_group, ranks, script=job.name_of(function), arguments=arguments)
 
 
+def run_without_tacit(function, ranks, device, **arguments):
+    """Like `run_with_gloo`, with a device's backend."""
+    call = {"script": job.name_of(function), "arguments": arguments, "device": device}
+    return job.run(call_in_group, ranks, **call)
+
+
 def run_ranks(function, machines, flags=None, **arguments):
     """Start a launcher for each machine. The function must call `run_rank` to join the job."""
     words = [

@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import launch
 from tacit.torch._intercept._training import Training
-from tacit.torch._sync._local import Holding
+from tacit.torch._sync._state import Holding
 from training import loss_of, make_model, make_optimizer, rank, values_of
 from training_test import PARALLEL, adam, check_one_model, parts, summary, wide_model
 
@@ -52,7 +52,7 @@ def train(reduce, passes, is_wide=False):
         with model.no_sync() if passes == "no_sync" else contextlib.nullcontext():
             loss = loss_of(module if passes == "bypass" else model, step)
             if is_wide and step > 1:
-                holdings.add(parts()[0]._driver.model.state.local.holding)
+                holdings.add(parts()[0]._driver.lookahead.state.holding)
             loss.backward()
         counts = torch.full((3,), float(rank()))  # shaped like the last bias
         dist.all_reduce(counts)

@@ -125,7 +125,7 @@ def flip_a_bit():
     for step in range(220):
         take_step(model, optimizer, torch.ones(1), torch.zeros(1))
         if (rank(), step) == (1, 10):
-            parts()[0]._driver.model.state.local.shared.view(torch.int32)[-1] ^= 1
+            parts()[0]._driver.lookahead.state.vectors.shared.view(torch.int32)[-1] ^= 1
             model.module.tensors[1].data.view(torch.int32)[-1] ^= 1
 
 

@@ -36,5 +36,5 @@ def test_one_site_is_rejected(monkeypatch, capsys):
 def test_the_command_runs_every_check():
     command = [sys.executable, "-m", "tacit.selftest", "--device=cpu", "--parameters=1e4"]
     output = subprocess.check_output(command, text=True, timeout=job.TIMEOUT_S)
-    assert output.count(" ok") == len(selftest.FORMATS | selftest.AVERAGES | selftest.TRAININGS)
+    assert output.count(" ok") == 1 + len(selftest.AVERAGES | selftest.TRAININGS)
     assert "times as fast as one" in output

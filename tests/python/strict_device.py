@@ -57,7 +57,7 @@ def _to(tensor, original, *args, **kwargs):
         lacks_index = isinstance(value, str | torch.device) and str(value) == NAME
         return _check_device(value) if lacks_index else value
 
-    return original(tensor, *_map(with_index, args), **_map(with_index, kwargs))
+    return original(tensor, *map_nested(with_index, args), **map_nested(with_index, kwargs))
 
 
 def _empty(original, *args, pin_memory=False, **kwargs):
@@ -277,12 +277,12 @@ def _as_host(value):
     return _alias(value, "cpu", 0)
 
 
-def _map(function, value):
+def map_nested(function, value):
     """Apply a function to nested values. PyTorch's `tree_map` would dominate the run time."""
     if isinstance(value, (list, tuple)):
-        return type(value)([_map(function, item) for item in value])
+        return type(value)([map_nested(function, item) for item in value])
     if isinstance(value, dict):
-        return {key: _map(function, item) for key, item in value.items()}
+        return {key: map_nested(function, item) for key, item in value.items()}
     return function(value)
 
 
@@ -293,16 +293,20 @@ def _dispatch(operator, *args, **kwargs):
         return _copy(*args)
     if operator is _aten._local_scalar_dense.default:
         _stream.synchronize()
-    if not torch._C._should_allow_numbers_as_tensors(operator._opname):
-        args = list(map(_restore_scalar, args, operator._schema.arguments))
-    return _compute(operator, args, kwargs)
+    return _compute(operator, restore_scalars(operator, args), kwargs)
 
 
-def _restore_scalar(value, parameter):
-    """Undo the conversion of a scalar tensor to a number on its way to Python."""
-    if isinstance(parameter.type, torch.TensorType) and isinstance(value, int | float):
-        return torch.tensor(value, device=_CPU)
-    return value
+def restore_scalars(operator, args):
+    """Undo the conversion of scalar tensors to numbers on their way to Python."""
+
+    def restore(value, parameter):
+        if isinstance(parameter.type, torch.TensorType) and isinstance(value, int | float):
+            return torch.tensor(value, device=_CPU)
+        return value
+
+    if torch._C._should_allow_numbers_as_tensors(operator._opname):
+        return args
+    return list(map(restore, args, operator._schema.arguments))
 
 
 def _compute(operator, args, kwargs):
@@ -326,8 +330,8 @@ def _compute(operator, args, kwargs):
             original.set_(_as_device(result))
         return original
 
-    args, kwargs = _map(convert_argument, (args, kwargs))
-    return _map(convert_result, operator(*args, **kwargs))
+    args, kwargs = map_nested(convert_argument, (args, kwargs))
+    return map_nested(convert_result, operator(*args, **kwargs))
 
 
 def _copy(source, target, non_blocking=False):
@@ -363,7 +367,7 @@ def _as_gloo_argument(value):
 
 def _collective(name):
     def method(self, *args, **kwargs):
-        getattr(self._gloo, name)(*_map(_as_gloo_argument, args), **kwargs).wait()
+        getattr(self._gloo, name)(*map_nested(_as_gloo_argument, args), **kwargs).wait()
         future = torch.futures.Future()
         future.set_result(args[0] if args else [])
         return torch._C._distributed_c10d._create_work_from_future(future)

@@ -67,9 +67,17 @@ def train_sites(method, machines, **arguments):
     return [results[sum(machines[:index])] for index in range(len(machines))]
 
 
-def sparse(rows, group_size):
-    decoded = [sparse_message(row, 1 / group_size)[1] for row in rows.numpy()]
-    return torch.from_numpy(np.stack(decoded))
+def sparse(rows, group_size, sites=None):
+    """Each tensor begins a new block, and so does the slice of each site."""
+    sites = sites or len(rows)
+    cuts = sorted({SIZE // 2, *(SIZE * site // sites for site in range(1, sites))})
+
+    def compress(row):
+        return np.concatenate(
+            [sparse_message(part, 1 / group_size)[1] for part in np.split(row, cuts)]
+        )
+
+    return torch.from_numpy(np.apply_along_axis(compress, -1, rows.numpy()))
 
 
 def assert_follows(reference, results, steps):
@@ -126,10 +134,8 @@ class ScatteringSites(Sites):
     """Three sites that compress the mean again, and apply it a round later."""
 
     def __init__(self, period):
-        def compress_slices(values):
-            return sparse(values.view(-1, SIZE // 3), 1).view_as(values)
-
-        super().__init__(torch.zeros(SIZE), torch.ones(3) / 3, period, 1, compress_slices)
+        compress = functools.partial(sparse, group_size=1, sites=3)
+        super().__init__(torch.zeros(SIZE), torch.ones(3) / 3, period, 1, compress)
         self.lookahead *= 2
         self.mean_residual, self.sent_mean = torch.zeros(2, SIZE)
 

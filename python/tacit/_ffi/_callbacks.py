@@ -36,17 +36,6 @@ class SparseTerm(ctypes.Structure):
     ]
 
 
-class Piece(ctypes.Structure):
-    _fields_ = [
-        ("first", _size),
-        ("size", _size),
-        ("model", _pointer),
-        ("shared", _pointer),
-        ("residual", _pointer),
-        ("drift", _pointer),
-    ]
-
-
 class Rows(ctypes.Structure):
     _fields_ = [
         ("tensor", _size),
@@ -90,10 +79,52 @@ class Pass(ctypes.Structure):
         ("sample_stride", _size),
         ("sample_count", _size),
         ("mean_norm", ctypes.c_double),
+        ("held", _pointer),
+        ("held_first", _size),
+        ("held_size", _size),
         ("samples", _pointer),
         ("squared_norm", ctypes.c_double),
         ("queued_s", ctypes.c_double),
-        ("is_overwritten", _int),
+    ]
+
+
+class State(ctypes.Structure):
+    _fields_ = [
+        ("segments", _pointer),
+        ("segment_count", _size),
+        ("shared", _pointer),
+        ("residual", _pointer),
+        ("drift", _pointer),
+        ("progress", _pointer),
+        ("threads", _size),
+    ]
+
+
+class Messages(ctypes.Structure):
+    _fields_ = [
+        ("data", _pointer),
+        ("count", _size),
+        ("stride", _size),
+        ("group_size", _size),
+        ("weights", _pointer),
+        ("offsets", _pointer),
+    ]
+
+
+class Round(ctypes.Structure):
+    _fields_ = [
+        ("own", Messages),
+        ("mean", Messages),
+        ("fractions", _pointer),
+        ("factors", _pointer),
+        ("row_weights", _pointer),
+        ("factor", ctypes.c_float),
+        ("decay", ctypes.c_float),
+        ("lead", ctypes.c_float),
+        ("share", ctypes.c_float),
+        ("keep", ctypes.c_float),
+        ("sample_stride", _size),
+        ("samples", _pointer),
     ]
 
 

@@ -10,7 +10,7 @@ import threading
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 18
+ABI = 19
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -134,10 +134,12 @@ def _load() -> ctypes.CDLL:
     library.tacit_last_error.restype = text
     library.tacit_warning.restype = text
     library.tacit_close.restype = None
-    library.tacit_encode_sparse.restype = None
-    library.tacit_decode_sparse.restype = None
+    library.tacit_show_own.restype = None
+    library.tacit_compare_own.restype = None
+    library.tacit_show_shared.restype = None
+    library.tacit_add_messages.restype = None
     library.tacit_checksum.restype = ctypes.c_ulonglong
-    library.tacit_send_piece.restype = real
+    library.tacit_send.restype = real
     library.tacit_job_close.restype = None
     library.tacit_job_describe.restype = text
     library.tacit_job_members.restype = text
@@ -179,10 +181,11 @@ def _load() -> ctypes.CDLL:
         "set_lr": (real,),
         "set_weight_decay": (pointer, size),
         "method_flags": (),
-        "encode_sparse": (pointer,),
-        "decode_sparse": (size, size, pointer),
-        "send_piece": (pointer,),
-        "add_drift": (),
+        "show_own": (pointer,),
+        "compare_own": (pointer,),
+        "show_shared": (),
+        "send": (pointer, integer),
+        "add_messages": (pointer, pointer, pointer),
         "set_job": (pointer, pointer, size),
         "job_describe": (),
         "job_connect": (integer, text),

@@ -16,7 +16,7 @@ from .._errors import ConfigError
 # By feature, and then by the module or class that has them or whose source sets them.
 REQUIRED = {
     "torch": {
-        "torch": "_foreach_copy_ _foreach_norm",
+        "torch": "_foreach_add_ _foreach_copy_",
         "torch._C": "_distributed_c10d _get_accelerator",
         "torch._C._distributed_c10d": "_create_work_from_future",
         "torch:Tensor": "_version",
@@ -27,6 +27,7 @@ REQUIRED = {
             "_get_default_group _new_process_group_helper global_ranks_in_group _world pg_map "
             "pg_backend_config"
         ),
+        "torch.distributed.tensor:DTensor": "_local_tensor",
         "torch.nn.parallel.distributed": "_get_default_group",
         "torch.nn.parallel:DistributedDataParallel": (
             "_pre_forward _use_python_reducer modules_buffers parameters_to_ignore"

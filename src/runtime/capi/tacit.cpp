@@ -20,8 +20,7 @@
 #include "capi/job.h"
 #include "capi/record.h"
 #include "capi/status.h"
-#include "kernels/send_pass.h"
-#include "kernels/sparse_blocks.h"
+#include "kernels/segment_passes.h"
 #include "session/host.h"
 #include "session/json.h"
 #include "session/script_calls.h"
@@ -36,6 +35,7 @@ struct tacit_session {
   std::optional<tacit::ExternalLoop> loop;
   std::string stats;
   std::string embeddings;
+  std::string segments;
   bool needs_equal_weights = false;
   bool optimizers_differ = false;
   std::int64_t min_ranks = 0;  // 0: as set by the launcher
@@ -108,6 +108,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
   if (key == "backend") return void(settings.backend = value);
   if (key == "output_dir") return void(options.output_dir = value);
   if (key == "embeddings") return void(session.embeddings = value);
+  if (key == "segments") return void(session.segments = value);
   if (key == "resumed_step") return parse_count(key, value, settings.resumed_step.emplace());
   if (key == "min_ranks") return parse_count(key, value, session.min_ranks);
   if (key == "steps") return parse_count(key, value, options.steps);
@@ -146,6 +147,17 @@ void mark_embeddings(const std::string& names, tacit::Layout& layout) {
     const auto tensor = std::ranges::find(layout.tensors, name, &tacit::TensorInfo::name);
     if (tensor == layout.tensors.end()) fail("embeddings: there is no parameter named '{}'", name);
     tensor->is_embedding = true;
+  }
+}
+
+void cut_into_segments(const std::string& starts, tacit::Layout& layout) {
+  std::istringstream list(starts);
+  for (std::string line; std::getline(list, line, '\n');) {
+    std::size_t cut = 0;
+    parse_count("segments", line, cut);
+    if (cut <= (layout.cuts.empty() ? 0 : layout.cuts.back()) || cut >= layout.size())
+      fail("segments: {} is out of order, or outside the model", cut);
+    layout.cuts.push_back(cut);
   }
 }
 
@@ -238,12 +250,17 @@ void start(tacit_session& session) {
   const tacit::BoundTensors& parameters = session.memory.tensors(TACIT_PARAMETERS);
   settings.layout = layout_of(parameters);
   mark_embeddings(session.embeddings, settings.layout);
+  cut_into_segments(session.segments, settings.layout);
+  if (!session.segments.empty() && !(session.memory.runs_passes() && (session.group || session.network)))
+    fail("segments: this setting needs tacit_storage.run_pass, and a tacit_job or tacit_network");
   settings.statistics = layout_of(session.memory.tensors(TACIT_RUNNING_MEANS));
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
   limit_schedule(session);
   for (const tacit::BoundTensor& tensor : parameters)
     settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
+  settings.config_entries.push_back(
+      {"sharding of the parameters", fmt::format("{:016x}", tacit::fnv1a(session.segments))});
   if (session.group || session.network) return start_on_own_network(session);
   create_backend(session);
   session.loop.emplace(settings, *session.backend, session.memory);
@@ -259,24 +276,29 @@ const char* tacit_version(void) {
   return TACIT_VERSION;
 }
 
-double tacit_send_piece(const tacit_pass* pass, const tacit_piece* piece) {
-  return tacit::kernels::send_piece(*pass, *piece);
+void tacit_show_own(const tacit_state* state, unsigned char* differs) {
+  tacit::kernels::show_own(*state, differs);
 }
 
-int tacit_add_drift(const tacit_piece* piece) {
-  return tacit::kernels::add_drift(*piece) ? 1 : 0;
+void tacit_compare_own(const tacit_state* state, unsigned char* differs) {
+  tacit::kernels::compare_own(*state, differs);
 }
 
-void tacit_encode_sparse(const tacit_sparse_term* term, float* values) {
-  tacit::kernels::encode_blocks(*term, term->first, {values, term->size});
+void tacit_show_shared(const tacit_state* state) {
+  tacit::kernels::show_shared(*state);
+}
+
+double tacit_send(const tacit_state* state, const tacit_round* round, int encodes) {
+  return tacit::kernels::send_segments(*state, *round, encodes != 0);
+}
+
+void tacit_add_messages(const tacit_state* state, const tacit_messages* messages, const float* factors,
+                        float* vector) {
+  tacit::kernels::add_messages(*state, *messages, factors, vector);
 }
 
 unsigned long long tacit_checksum(size_t first, size_t size, const float* values) {
   return tacit::model_checksum(first, {values, size});
-}
-
-void tacit_decode_sparse(const tacit_sparse_term* term, size_t first, size_t size, float* sum) {
-  tacit::kernels::add_blocks(*term, first, {sum, size});
 }
 
 int tacit_add_extension(const char* name, const tacit::extension::Factory* factory) {

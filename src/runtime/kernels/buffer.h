@@ -55,6 +55,8 @@ struct TensorInfo {
 // The arrangement of a model's tensors in a flat buffer. Fixed when a node is created.
 struct Layout {
   std::vector<TensorInfo> tensors;
+  // The ascending elements at which the sparse rounds of a script begin a new block. None is 0.
+  std::vector<std::size_t> cuts = {};
 
   // Appends a tensor.
   void add(std::string name, std::size_t rows, std::size_t cols, bool decay = true) {

@@ -15,8 +15,7 @@
 
 #include "kernels/loops-inl.h"
 
-// These loops run in order on one tile, and together prefetch the following one. Between them, `model` holds
-// intermediate results.
+// These loops run in order on one tile, and together prefetch the following one.
 HWY_BEFORE_NAMESPACE();
 namespace tacit::kernels::HWY_NAMESPACE {
 
@@ -27,15 +26,13 @@ HWY_INLINE hn::Vec<D> scaled(D d, float weight, hn::Vec<D> values) {
 
 // Returns the model that the last pass has written.
 template <class D>
-HWY_INLINE hn::Vec<D> load_start(D d, const tacit_piece& tile, std::size_t i) {
+HWY_INLINE hn::Vec<D> load_start(D d, const Piece& tile, std::size_t i) {
   const auto drift = hn::LoadU(hn::Rebind<std::uint16_t, D>(), tile.drift + i);
   const auto bits = hn::ShiftLeft<16>(hn::PromoteTo(hn::RebindToUnsigned<D>(), drift));
   return hn::Add(hn::LoadU(d, tile.shared + i), hn::BitCast(d, bits));
 }
 
-// Replaces the model with its change, apart from weight decay, and returns the squared norm of that. The
-// residual receives a multiple of the change.
-double TakeChange(tacit_piece tile, float weight, float decay, float weight_decay) {
+double TakeChange(Piece tile, float weight, float decay, float weight_decay) {
   const auto take = [&](auto d, std::size_t i) HWY_ATTR {
     const auto start = load_start(d, tile, i);
     const auto decayed = scaled(d, weight_decay, start);
@@ -62,7 +59,7 @@ double TakeChange(tacit_piece tile, float weight, float decay, float weight_deca
 }
 
 // Removes the lead from the residual, and sets the model to a mix of its updated value and the residual.
-void RestoreModel(tacit_piece tile, const tacit_pass& pass) {
+void RestoreModel(Piece tile, const tacit_pass& pass) {
   const float factor = pass.factor, lead = pass.lead, share = pass.share, keep = pass.keep;
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     hwy::Prefetch(tile.residual + tile.size + i);
@@ -75,7 +72,7 @@ void RestoreModel(tacit_piece tile, const tacit_pass& pass) {
 }
 
 // Completes the mix with the shared model, and rounds the distance from that to the nearest even bfloat16.
-void PullModel(tacit_piece tile, float keep) {
+void PullModel(Piece tile, float keep) {
   for_each_vector(tile.size, [&](auto d, std::size_t i) HWY_ATTR {
     const hn::RebindToUnsigned<decltype(d)> du;
     const hn::Rebind<std::uint16_t, decltype(d)> narrow;
@@ -89,22 +86,6 @@ void PullModel(tacit_piece tile, float keep) {
   });
 }
 
-// Stops at the first element that differs from the shared model, and returns its index.
-std::size_t AddDrift(tacit_piece piece) {
-  std::size_t done = 0;
-  const auto advance = [&](auto d) HWY_ATTR {
-    const hn::RebindToUnsigned<decltype(d)> du;
-    for (; done + hn::Lanes(d) <= piece.size; done += hn::Lanes(d)) {
-      const auto model = hn::BitCast(du, hn::LoadU(d, piece.model + done));
-      if (!hn::AllTrue(du, hn::Eq(model, hn::BitCast(du, hn::LoadU(d, piece.shared + done))))) return;
-      hn::StoreU(load_start(d, piece, done), d, piece.model + done);
-    }
-  };
-  advance(hn::ScalableTag<float>());
-  advance(hn::CappedTag<float, 1>());
-  return done;
-}
-
 }  // namespace tacit::kernels::HWY_NAMESPACE
 HWY_AFTER_NAMESPACE();
 
@@ -114,17 +95,8 @@ namespace tacit::kernels {
 HWY_EXPORT(TakeChange);
 HWY_EXPORT(RestoreModel);
 HWY_EXPORT(PullModel);
-HWY_EXPORT(AddDrift);
 
 namespace {
-
-// All steps run on one tile before the next, so that only the first one waits for memory.
-constexpr std::size_t tile_size = 8192;
-
-tacit_piece slice(const tacit_piece& piece, std::size_t offset, std::size_t size) {
-  return {piece.first + offset, size, piece.model + offset, piece.shared + offset, piece.residual + offset,
-          piece.drift + offset};
-}
 
 // Calls body(offset, size, decay) for each run with one weight decay, among `size` elements from `first` on.
 template <class Body>
@@ -145,26 +117,52 @@ void add_terms(std::span<const tacit_sparse_term> terms, std::size_t first, Buff
   for (const tacit_sparse_term& term : terms) add_blocks(term, first, sum);
 }
 
-// Weights the rows of the change, also in the `multiple` of it that the residual contains.
-void weight_rows(std::span<const tacit_rows> matrices, const tacit_piece& tile, float multiple) {
-  for (const auto& [tensor, first, rows, columns, share, others, own] : matrices) {
+void weight_rows(const Piece& tile, const tacit_pass& pass) {
+  for (const auto& [tensor, first, rows, columns, share, others, own] :
+       std::span(pass.matrices, pass.matrix_count)) {
     const std::size_t end = std::min(tile.first + tile.size, first + rows * columns);
     for (std::size_t begin = std::max(tile.first, first); begin < end;) {
       const std::size_t row = (begin - first) / columns;
       const std::size_t size = std::min(end, first + (row + 1) * columns) - begin;
-      const Buffer change{tile.model + (begin - tile.first), size};
-      const Buffer residual{tile.residual + (begin - tile.first), size};
       const float weight = std::sqrt(own[row] / (share * own[row] + (1 - share) * others[row]));
-      if (weight > 0) {
-        ops::combine(residual, std::array{Term{1, residual}, Term{multiple * (weight - 1), change}});
-        ops::combine(change, std::array{Term{weight, change}});
-      }
+      if (weight > 0) weight_row(tile.slice(begin - tile.first, size), pass, weight);
       begin += size;
     }
   }
 }
 
-void take_samples(const tacit_pass& pass, const tacit_piece& tile) {
+double send_tile(const tacit_pass& pass, const Piece& tile) {
+  double squared_norm = 0;
+  const auto take_run = [&](std::size_t offset, std::size_t size, const tacit_weight_decay& decay) {
+    squared_norm += take_change(tile.slice(offset, size), pass, decay.fraction);
+  };
+  for_each_weight_decay(pass, tile.first, tile.size, take_run);
+  take_samples(tile, pass);
+  weight_rows(tile, pass);
+  for (const tacit_sparse_term& term : std::span(pass.own, pass.own_count))
+    encode_blocks(term, tile.first, {tile.residual, tile.size});
+  complete_round(tile, pass);
+  return squared_norm;
+}
+
+float multiple_of(const tacit_pass& pass) {
+  return pass.factor * (1 + pass.lead);
+}
+
+}  // namespace
+
+// All steps run on one tile before the next, so that only the first one waits for memory.
+std::size_t tile_size(std::size_t group_size) {
+  constexpr std::size_t preferred = 8192;
+  const std::size_t block = group_size == 0 ? 1 : SparseFormat{group_size}.block_size();
+  return std::max(block, preferred / block * block);
+}
+
+double take_change(const Piece& tile, const tacit_pass& pass, float weight_decay) {
+  return HWY_DYNAMIC_DISPATCH(TakeChange)(tile, multiple_of(pass), pass.decay, weight_decay);
+}
+
+void take_samples(const Piece& tile, const tacit_pass& pass) {
   if (pass.sample_count == 0) return;
   const std::size_t stride = pass.sample_stride;
   const std::size_t end = std::min(pass.sample_count, (tile.first + tile.size + stride - 1) / stride);
@@ -172,26 +170,19 @@ void take_samples(const tacit_pass& pass, const tacit_piece& tile) {
     pass.samples[k] = tile.model[k * stride - tile.first];
 }
 
-double send_tile(const tacit_pass& pass, const tacit_piece& tile) {
-  const std::span own(pass.own, pass.own_count);
-  const float multiple = pass.factor * (1 + pass.lead);
-  double squared_norm = 0;
-  const auto take_change = [&](std::size_t offset, std::size_t size, const tacit_weight_decay& decay) {
-    squared_norm +=
-        HWY_DYNAMIC_DISPATCH(TakeChange)(slice(tile, offset, size), multiple, pass.decay, decay.fraction);
-  };
-  for_each_weight_decay(pass, tile.first, tile.size, take_change);
-  take_samples(pass, tile);
-  weight_rows({pass.matrices, pass.matrix_count}, tile, multiple);
-  for (const tacit_sparse_term& term : own) encode_blocks(term, tile.first, {tile.residual, tile.size});
-  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass);
-  add_terms(own, tile.first, {tile.model, tile.size});
-  update_shared(pass, tile.first, {tile.shared, tile.size});
-  HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);
-  return squared_norm;
+void weight_row(const Piece& row, const tacit_pass& pass, float weight) {
+  const Buffer change{row.model, row.size};
+  const Buffer residual{row.residual, row.size};
+  ops::combine(residual, std::array{Term{1, residual}, Term{multiple_of(pass) * (weight - 1), change}});
+  ops::combine(change, std::array{Term{weight, change}});
 }
 
-}  // namespace
+void complete_round(const Piece& tile, const tacit_pass& pass) {
+  HWY_DYNAMIC_DISPATCH(RestoreModel)(tile, pass);
+  add_terms({pass.own, pass.own_count}, tile.first, {tile.model, tile.size});
+  update_shared(pass, tile.first, {tile.shared, tile.size});
+  HWY_DYNAMIC_DISPATCH(PullModel)(tile, pass.keep);
+}
 
 void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared) {
   const auto shrink = [&](std::size_t offset, std::size_t size, const tacit_weight_decay& decay) {
@@ -202,18 +193,11 @@ void update_shared(const tacit_pass& pass, std::size_t first, Buffer shared) {
   add_terms({pass.mean, pass.mean_count}, first, shared);
 }
 
-bool add_drift(const tacit_piece& piece) {
-  const std::size_t done = HWY_DYNAMIC_DISPATCH(AddDrift)(piece);
-  if (done < piece.size) std::copy_n(piece.shared, done, piece.model);
-  return done == piece.size;
-}
-
-double send_piece(const tacit_pass& pass, const tacit_piece& piece) {
-  const std::size_t block = pass.own_count == 0 ? 1 : SparseFormat{pass.own->group_size}.block_size();
-  const std::size_t stride = std::max(block, tile_size / block * block);
+double send_piece(const tacit_pass& pass, const Piece& piece) {
+  const std::size_t stride = tile_size(pass.own_count == 0 ? 0 : pass.own->group_size);
   double squared_norm = 0;
   for (std::size_t done = 0; done < piece.size; done += stride)
-    squared_norm += send_tile(pass, slice(piece, done, std::min(stride, piece.size - done)));
+    squared_norm += send_tile(pass, piece.slice(done, std::min(stride, piece.size - done)));
   return squared_norm;
 }
 

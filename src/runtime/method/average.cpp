@@ -90,7 +90,7 @@ void AverageScalars::close(double squared_norm) {
 void AverageScalars::update_scale() {
   const int nodes = node_.engine.size();
   const auto energies = UpdateScale::energies(scale_scalars(), nodes - node_.vote_totals.abstained);
-  if (scale_.observe(energies)) ++node_.back_offs;
+  if (scale_.observe(energies, node_.global_rounds)) ++node_.back_offs;
 }
 
 AverageStats AverageScalars::statistics(double squared_norm) const {

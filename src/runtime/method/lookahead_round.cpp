@@ -2,19 +2,8 @@
 
 #include "kernels/float16.h"
 #include "kernels/send_pass.h"
-#include "kernels/sparse_blocks.h"
 
 namespace tacit {
-namespace {
-
-// Assumes that the terms have no elements in common.
-double estimate_norm(SparseAllReduce::Terms terms) {
-  double sum = 0;
-  for (const tacit_sparse_term& term : terms) sum += kernels::estimate_squared_norm(term);
-  return std::sqrt(sum);
-}
-
-}  // namespace
 
 LookaheadRound::LookaheadRound(NodeContext& node, AverageScalars& scalars)
     : node_(node), scalars_(scalars), samples_(node.layout.size()), rows_(node), all_reduce_(node, rows_) {}
@@ -151,9 +140,9 @@ void LookaheadRound::set_weight_decays(tacit_pass& pass, bool applies_mean) cons
 }
 
 tacit_pass LookaheadRound::run_in_storage(tacit_pass pass) {
-  pass.mean_norm = estimate_norm({pass.mean, pass.mean_count});
+  if (pass.mean_count > 0) pass.mean_norm = all_reduce_.estimate_mean_norm();
+  all_reduce_.offer_residual(pass);
   node_.storage->run_pass(pass);
-  if (pass.is_overwritten != 0) all_reduce_.clear_residual();
   queued_s_ += pass.queued_s;
   return pass;
 }

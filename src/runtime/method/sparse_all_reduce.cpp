@@ -1,12 +1,14 @@
 #include "method/sparse_all_reduce.h"
 
 #include <algorithm>
+#include <cmath>
 
 #include "base/bytes.h"
 
 namespace tacit {
 namespace {
 
+using codec::sparse::Extent;
 using codec::sparse::Format;
 using codec::sparse::MessageReader;
 using codec::sparse::MessageWriter;
@@ -23,6 +25,14 @@ PipelinedMessage parse_pipelined(ByteView bytes) {
   if (bytes.size() < size_field_bytes + size)
     fail("a pipelined message of {} bytes is truncated", bytes.size());
   return {bytes.subspan(size_field_bytes, size), bytes.subspan(size_field_bytes + size)};
+}
+
+// A slice consists of whole segments, if the model has any, so that slicing does not move the blocks.
+std::size_t slice_start(const Layout& layout, std::size_t slice, std::size_t slices) {
+  const std::size_t even = layout.size() * slice / slices;
+  if (layout.cuts.empty() || slice == 0) return even;
+  const auto cut = std::ranges::lower_bound(layout.cuts, even);
+  return cut == layout.cuts.end() ? layout.size() : *cut;
 }
 
 void save_bytes(Archive& archive, const std::string& name, ByteView bytes) {
@@ -47,15 +57,21 @@ SparseAllReduce::SparseAllReduce(NodeContext& node, RowWeights& rows)
     if (other != node.engine.rank()) others_.push_back(other);
   }
   if (!node.method.schedule->adapts_to_link || nodes == 1) return;
+  std::size_t longest = 0;
   for (std::size_t k = 0; k < nodes; ++k) {
-    const std::size_t offset = node.layout.size() * k / nodes;
-    slices_.push_back({offset, node.layout.size() * (k + 1) / nodes - offset});
+    const std::size_t offset = slice_start(node.layout, k, nodes);
+    slices_.push_back(extent({offset, slice_start(node.layout, k + 1, nodes) - offset}));
+    longest = std::max(longest, slices_.back().range.size);
   }
-  slice_residual_ = node.buffers.allocate_owned((node.layout.size() + nodes - 1) / nodes);
+  slice_residual_ = node.buffers.allocate_owned(longest);
 }
 
-Format SparseAllReduce::format(std::size_t elements) const {
-  return next_.bits > 0 ? codec::sparse::format_within(elements, next_.bits) : *codec_.sparse_format;
+Extent SparseAllReduce::extent(Chunk range) const {
+  return {range, node_.layout.cuts};
+}
+
+Format SparseAllReduce::format(const Extent& extent) const {
+  return next_.bits > 0 ? codec::sparse::format_within(extent, next_.bits) : *codec_.sparse_format;
 }
 
 void SparseAllReduce::begin(double bits, Slicing slicing) {
@@ -66,9 +82,10 @@ void SparseAllReduce::begin(double bits, Slicing slicing) {
   next_.means.clear();
   next_.ends.clear();
   if (next_.slicing == Slicing::none) {
-    const Format whole = format(node_.layout.size());
-    out.resize(codec::sparse::message_bytes(whole, node_.layout.size()));
-    next_.slices.emplace_back(whole, node_.parameters.all(), out);
+    const Extent all = extent(node_.parameters.all());
+    const Format whole = format(all);
+    out.resize(codec::sparse::message_bytes(whole, all));
+    next_.slices.emplace_back(whole, all, out);
   } else {
     begin_slices(out);
   }
@@ -85,8 +102,9 @@ void SparseAllReduce::begin(double bits, Slicing slicing) {
 // The outbox holds the bytes for the other ranks in rank order, and then those for this rank.
 void SparseAllReduce::begin_slices(Bytes& out) {
   const bool is_pipelined = next_.slicing == Slicing::pipelined;
-  const Format common = format(slices_.back().size);  // the last slice is one of the longest
-  const auto bytes = [&](std::size_t k) { return codec::sparse::message_bytes(common, slices_[k].size); };
+  // Without cuts, the last slice is one of the longest, and stands for all.
+  const Format common = format(node_.layout.cuts.empty() ? slices_.back() : extent(node_.parameters.all()));
+  const auto bytes = [&](std::size_t k) { return codec::sparse::message_bytes(common, slices_[k]); };
   const std::size_t before = is_pipelined ? size_field_bytes : 0;
   const std::size_t after = is_pipelined ? bytes(rank()) : 0;
   std::vector<std::size_t> starts(slices_.size());
@@ -118,7 +136,7 @@ void SparseAllReduce::add_sent(Chunk chunk, float weight, Buffer sum) const {
 
 void SparseAllReduce::encode_mean(std::span<std::byte> out) {
   const MessageWriter mean(sent_slice(rank()).format(), slices_[rank()], out);
-  mean.encode(slices_[rank()].offset, slice_residual_);
+  mean.encode(slices_[rank()].range.offset, slice_residual_);
   charge(codec_.encode_cost, mean);
 }
 
@@ -214,7 +232,7 @@ void SparseAllReduce::read_updates() {
   for (const Message& message : messages_) {
     const double weight = message.scalars[scalars_.size()];
     add_summand(sent_.slicing == Slicing::pipelined ? parse_pipelined(message.bytes).slice : message.bytes,
-                sent_slice(rank()).range(), weight > 0 ? static_cast<float>(weight / total_weight) : 0);
+                sent_slice(rank()).extent(), weight > 0 ? static_cast<float>(weight / total_weight) : 0);
   }
   if (summands_[rank()].weight > 0) own_share_ = summands_[rank()].weight;
 }
@@ -222,7 +240,7 @@ void SparseAllReduce::read_updates() {
 void SparseAllReduce::accumulate_slice() {
   holds_slice_ = true;
   for (const auto& [message, weight] : summands_) {
-    if (weight > 0) message.add_to(slices_[rank()].offset, weight, slice_residual_);
+    if (weight > 0) message.add_to(slices_[rank()].range.offset, weight, slice_residual_);
   }
 }
 
@@ -235,8 +253,11 @@ void SparseAllReduce::read_means() {
 }
 
 // This node's own message needs no validation: a round does not send an update that is not finite.
-void SparseAllReduce::add_summand(ByteView bytes, Chunk range, float weight) {
-  const MessageReader message(bytes, range);
+void SparseAllReduce::add_summand(ByteView bytes, const Extent& extent, float weight) {
+  const MessageReader message(bytes, extent);
+  const std::size_t expected = sent_.slices.front().format().group_size;
+  if (message.format().group_size != expected)
+    fail("sparse: a message has groups of {} elements, instead of {}", message.format().group_size, expected);
   if (summands_.size() != rank()) message.validate();
   summands_.push_back({message, weight});
   charge(codec_.decode_cost, message);
@@ -254,6 +275,22 @@ SparseAllReduce::Terms SparseAllReduce::mean_terms() {
     if (weight > 0) mean_terms_.push_back(message.term(weight));
   }
   return mean_terms_;
+}
+
+// Assumes that the messages have no elements in common.
+double SparseAllReduce::estimate_mean_norm() const {
+  double sum = 0;
+  for (const auto& [message, weight] : summands_) {
+    if (weight > 0) sum += message.estimate_squared_norm(weight);
+  }
+  return std::sqrt(sum);
+}
+
+void SparseAllReduce::offer_residual(tacit_pass& pass) const {
+  if (!holds_slice_) return;
+  pass.held = slice_residual_.data;
+  pass.held_first = slices_[rank()].range.offset;
+  pass.held_size = slices_[rank()].range.size;
 }
 
 void SparseAllReduce::release() {
@@ -308,7 +345,7 @@ void SparseAllReduce::load_message(Archive& archive) {
   if (std::ssize(next_.slices) != slices) return;
   for (std::size_t k = 0; k < next_.slices.size(); ++k) {
     load_bytes(archive, fmt::format("slice.{}", k), next_.slices[k].writable_bytes());
-    MessageReader(next_.slices[k].bytes(), next_.slices[k].range()).validate();
+    MessageReader(next_.slices[k].bytes(), next_.slices[k].extent()).validate();
   }
   if (has_loaded_mean_ && sender == node_.engine.rank()) {  // otherwise it is the mean of another slice
     load_bytes(archive, "mean", next_.means[rank()]);
@@ -324,7 +361,7 @@ void SparseAllReduce::load_result(Archive& archive) {
     double weight = 0;
     archive.scalar(fmt::format("result.{}.weight", k), weight);
     archive.bytes(fmt::format("result.{}", k), loaded_[k]);
-    const MessageReader message(loaded_[k], sent_slice(k).range());
+    const MessageReader message(loaded_[k], sent_slice(k).extent());
     message.validate();
     summands_.push_back({message, static_cast<float>(weight)});
   }

@@ -54,7 +54,10 @@ class SparseAllReduce {
   [[nodiscard]] Terms next_terms(float weight) { return own_terms(next_, weight); }
   [[nodiscard]] Terms sent_terms(float weight) { return own_terms(sent_, weight); }
   [[nodiscard]] Terms mean_terms();
+  [[nodiscard]] double estimate_mean_norm() const;
 
+  // Lets a pass change the updates that this node holds for its slice.
+  void offer_residual(tacit_pass& pass) const;
   // Drops the updates that this node holds for its slice.
   void clear_residual();
   void serialize(Archive& archive);
@@ -80,7 +83,8 @@ class SparseAllReduce {
   };
 
   [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(node_.engine.rank()); }
-  [[nodiscard]] codec::sparse::Format format(std::size_t elements) const;
+  [[nodiscard]] codec::sparse::Extent extent(Chunk range) const;
+  [[nodiscard]] codec::sparse::Format format(const codec::sparse::Extent& extent) const;
   // Returns the part of the sent message that has the range of slice `k`, which may be the whole model.
   [[nodiscard]] const codec::sparse::MessageWriter& sent_slice(std::size_t k) const {
     return sent_.slices[sent_.slicing == Slicing::none ? 0 : k];
@@ -92,7 +96,7 @@ class SparseAllReduce {
   void read_updates();
   void accumulate_slice();
   void read_means();
-  void add_summand(ByteView bytes, Chunk range, float weight);
+  void add_summand(ByteView bytes, const codec::sparse::Extent& extent, float weight);
   void charge(const CodecCost& cost, const codec::sparse::MessageReader& message) const;
 
   NodeContext& node_;
@@ -100,9 +104,9 @@ class SparseAllReduce {
   const Codec& codec_;
   double own_share_;
   std::vector<Chunk> chunks_;
-  std::vector<Chunk> slices_;  // by rank, if the schedule may choose them
-  Buffer slice_residual_;      // padded to the same size on all ranks
-  bool holds_slice_ = false;   // the residual may be other than zero
+  std::vector<codec::sparse::Extent> slices_;  // by rank, if the schedule may choose them
+  Buffer slice_residual_;                      // padded to the same size on all ranks
+  bool holds_slice_ = false;                   // the residual may be other than zero
   std::vector<int> others_;
   Outbox outbox_;
   OwnMessage next_, sent_;

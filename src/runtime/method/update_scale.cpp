@@ -51,7 +51,10 @@ std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double
   return {sums[0] / contributors, sums[1] / contributors, of_sum / (contributors * contributors)};
 }
 
-bool UpdateScale::observe(const std::array<double, 3>& energies) {
+// The first updates may grow in a healthy run: a layer that starts at zero passes no gradient to the layers
+// below it until it has moved, and such layers may be nested.
+bool UpdateScale::observe(const std::array<double, 3>& energies, long round) {
+  constexpr long growing_rounds = 4;
   constexpr double usual_decay = 0.95;
   constexpr double unstable_growth = 16, back_off = 0.5, recovery = 1.01, min_gain = 1.0 / 16;
   const auto [energy, own, mean] = energies;
@@ -60,9 +63,10 @@ bool UpdateScale::observe(const std::array<double, 3>& energies) {
   own_energy_ = decay * own_energy_ + own;
   mean_energy_ = decay * mean_energy_ + mean;
 
-  const bool is_unstable = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
+  const bool has_jumped = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
+  const bool is_unstable = has_jumped && round > growing_rounds;
   gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);
-  usual_energy_ = is_unstable || usual_energy_ == 0
+  usual_energy_ = has_jumped || usual_energy_ == 0
                       ? energy
                       : usual_decay * usual_energy_ + (1 - usual_decay) * std::min(energy, 2 * usual_energy_);
   return is_unstable;

@@ -40,8 +40,8 @@ class UpdateScale {
   static void write_scalars(const Update& update, double lr_sum, std::span<double> out);
   // Returns the energy of the updates, of their projections and of the projections' mean, each per node.
   static std::array<double, 3> energies(std::span<const double> sums, double contributors);
-  // Returns whether the factor has backed off.
-  bool observe(const std::array<double, 3>& energies);
+  // Returns whether the factor has backed off. `round` counts from 1.
+  bool observe(const std::array<double, 3>& energies, long round);
   void serialize(Archive& archive);
 
  private:

@@ -49,7 +49,9 @@ SimSettings resolve_sim_settings(const ClusterFlags& flags, const Spec& backend)
     if (network.all_reduce_link) network.all_reduce_link->latency_s = network.inter_host.latency_s;
   }
   if (flags.step_ms) settings.compute.step_s = 1e-3 * *flags.step_ms;
-  if (flags.copy_gb_per_s) settings.compute.copy_s_per_byte = 1e-9 / *flags.copy_gb_per_s;
+  // A built-in task runs on the CPU, and any other model most likely on a GPU.
+  const double gpu_gb_per_s = flags.gpu_gb_per_s.value_or(flags.parameters ? default_gpu_gb_per_s : 0);
+  settings.compute.gpu_s_per_byte = gpu_gb_per_s > 0 ? 1e-9 / gpu_gb_per_s : 0;
   return settings;
 }
 
@@ -95,9 +97,11 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
                  "Milliseconds that one node computes per step, on its part of the batch")
       ->check(at_least(0));
   app.add_option(
-         "--copy-gb-per-s", flags.copy_gb_per_s,
-         "Copy speed of the device that compresses, from `python -m tacit.selftest` (default: a CPU core's)")
-      ->check(above_zero());
+         "--gpu-gb-per-s", flags.gpu_gb_per_s,
+         fmt::format("Memory bandwidth of the GPU that runs auto, from `python -m tacit.selftest`, or 0 for "
+                     "a CPU (default: {:g} with --parameters, otherwise 0)",
+                     default_gpu_gb_per_s))
+      ->check(at_least(0));
   app.add_option("--backend", flags.backend,
                  "Full sim(...) spec, including nodes per host and stragglers (see tacit list backends)")
       ->capture_default_str();

@@ -10,13 +10,15 @@
 
 namespace tacit::cli {
 
+inline constexpr double default_gpu_gb_per_s = 900;  // an RTX 4090, or 60% of an A100
+
 struct ClusterFlags : OutputFlags {
   std::vector<std::string> recipes;  // empty means all built-in recipes
   std::string task = "mlp";
   std::optional<double> parameters;  // model size, for a model that is not a built-in task
   std::string backend = "sim", network;
   std::optional<int> nodes;
-  std::optional<double> step_ms, gbit_per_s, latency_us, copy_gb_per_s;
+  std::optional<double> step_ms, gbit_per_s, latency_us, gpu_gb_per_s;
   std::string inner;
   long steps = 1000;
 };

@@ -333,9 +333,12 @@ void execute(const PlanFlags& flags) {
       output.add_text(fmt::format("On this network, {} {}.", estimate.name, choice_text(estimate.traffic)));
   }
   describe_adaptive_periods(setup, output);
-  if (flags.parameters && !flags.copy_gb_per_s)
+  if (flags.parameters && !flags.gpu_gb_per_s) {
     output.add_text(
-        "By default, compression takes as long as on a CPU core. For auto on a GPU, set --copy-gb-per-s.");
+        fmt::format("This assumes a GPU with {:g} GB/s for auto, and a CPU core for other compression; see "
+                    "--gpu-gb-per-s.",
+                    default_gpu_gb_per_s));
+  }
   Json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
   document["recommendation"] = report_recommendation(planner, estimates, flags, output);

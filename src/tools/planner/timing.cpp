@@ -40,6 +40,7 @@ class ClockSimulator {
 
   void communicate(const StepOps& ops) {
     run_rounds(ops.gradients);
+    for (NodeClock& clock : clocks_) run_codec(clock, ops.passes_s);
     if (ops.applies_delayed) complete_all(in_flight_);
     run_rounds(ops.models);
   }

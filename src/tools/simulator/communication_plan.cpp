@@ -19,6 +19,12 @@ std::size_t planned_bytes(std::size_t elements, int nodes, const StepRounds& rou
   return rounds.slicing() == Slicing::pipelined ? sizeof(std::uint32_t) + 2 * bytes : bytes;
 }
 
+// The memory traffic of `auto` on a GPU per float32 parameter, as `scripts/bench gpu` counts it.
+constexpr double gpu_step_bytes = 36;      // in every step with a shared model
+constexpr double gpu_round_bytes = 20;     // more in a step with a round
+constexpr double gpu_apply_bytes = 22;     // more if that round does not overlap
+constexpr double host_message_copies = 2;  // the CPU stages and checks each message
+
 constexpr double vote_bytes = 2 * sizeof(double);
 constexpr long max_predicted_steps = 2000;  // covers typical fixed periods
 
@@ -116,6 +122,10 @@ void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Co
   }
 }
 
+double CommunicationPlan::gpu_s_per_byte() const {
+  return settings_.cluster != nullptr && method_.looks_ahead ? settings_.cluster->compute.gpu_s_per_byte : 0;
+}
+
 double CommunicationPlan::seconds(const CodecCost& cost, double elements, double message_bytes) const {
   if (settings_.cluster == nullptr) return 0;
   return cost.copied_bytes(elements, message_bytes) * settings_.cluster->compute.copy_s_per_byte;
@@ -195,8 +205,15 @@ void CommunicationPlan::add_average(const StepRounds& rounds) {
   } else {
     set_codec_times(current_.models, codec, elements);
   }
-  if (looks_ahead && !rounds.is_delayed)
+  if (looks_ahead && gpu_s_per_byte() > 0) {
+    const double host_s = host_message_copies * settings_.cluster->compute.copy_s_per_byte;
+    for (CommOp& op : current_.models) op.codec = {0, nodes * op.bytes * host_s};
+    current_.models.front().codec.before_send_s = gpu_round_bytes * elements * gpu_s_per_byte();
+    if (!rounds.is_delayed)
+      current_.models.back().codec.after_receive_s += gpu_apply_bytes * elements * gpu_s_per_byte();
+  } else if (looks_ahead && !rounds.is_delayed) {
     current_.models.back().codec.after_receive_s += seconds(codec::sparse::apply_cost, elements, 0);
+  }
   const int state_buffers =
       method_.optimizer_state == OptimizerStatePolicy::average ? method_.inner->num_buffers() : 0;
   if (state_buffers > 0) current_.models.push_back({.bytes = state_buffers * model_bytes_, .members = nodes});
@@ -256,6 +273,9 @@ const StepOps& CommunicationPlan::at(long step, const Clocks& clocks) {
   if (link_ && round_schedule_.state().wants_probe()) round_schedule_.on_probe(step, *link_);
   const StepRounds rounds = round_schedule_.at(step);
   add_gradients(rounds.due);
+  const bool has_shared_model = rounds.due != SyncAction::gradients;
+  current_.passes_s =
+      has_shared_model ? gpu_step_bytes * static_cast<double>(layout_.size()) * gpu_s_per_byte() : 0;
   current_.applies_delayed = rounds.applies_delayed;
   if (rounds.applies_delayed && last_round_averaged_) update_schedule(step);
   if (rounds.starts == RoundType::average) {

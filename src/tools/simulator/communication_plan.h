@@ -42,6 +42,7 @@ struct StepOps {
   std::vector<CommOp> gradients;  // sequential, before the update
   bool applies_delayed = false;   // the round in flight completes before the next ones start
   std::vector<CommOp> models;     // concurrent, after the update
+  double passes_s = 0;            // over the weights, apart from the codecs' times
 };
 
 struct CommunicationPlanSettings {
@@ -71,6 +72,8 @@ class CommunicationPlan {
  private:
   void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
                       CommOp prototype) const;
+  // Returns 0 unless the method runs its passes on a GPU.
+  [[nodiscard]] double gpu_s_per_byte() const;
   [[nodiscard]] double seconds(const CodecCost& cost, double elements, double message_bytes) const;
   void set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements) const;
   void add_buckets(const Codec& codec);

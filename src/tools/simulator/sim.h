@@ -18,6 +18,8 @@ struct ComputeModel {
   double stragglers = 0;  // fraction of steps that take `slowdown` times as long
   double slowdown = 4;
   double copy_s_per_byte = 0;  // the unit of CodecCost
+  // Of a GPU's memory traffic. If positive, a prediction runs the passes of `auto` there.
+  double gpu_s_per_byte = 0;
   Key key{0};
 
   [[nodiscard]] double seconds(int node, long step) const;

@@ -3,11 +3,14 @@
 import collections
 import ctypes
 import functools
+import mmap
 import threading
+import weakref
 from typing import Any
 
 import torch
 
+from ..._errors import ConfigError
 from ..._ffi._callbacks import Buffer
 from . import _streams
 
@@ -42,6 +45,69 @@ def copy(target: torch.Tensor, source: torch.Tensor) -> None:
         _ring_of(source.device).download(target, source)
     else:
         target.copy_(source)
+
+
+def mapped_zeros(size: int, device: torch.device) -> torch.Tensor:
+    """Return a CUDA tensor of bytes that are in pinned host memory.
+
+    PyTorch's own pinned allocations are rounded up to a power of two.
+    """
+    memory = _MappedMemory(max(1, size), device)
+    return torch.as_tensor(memory, device=device)[:size]
+
+
+class _MappedMemory:
+    """Lives as long as the tensors that refer to it."""
+
+    def __init__(self, size: int, device: torch.device) -> None:
+        portable_and_mapped = 3
+        pages = torch.frombuffer(mmap.mmap(-1, size, mmap.MAP_PRIVATE), dtype=torch.uint8)
+        runtime: Any = torch.cuda.cudart()
+        with torch.cuda.device(device):
+            if int(runtime.cudaHostRegister(pages.data_ptr(), size, portable_and_mapped)):
+                raise ConfigError(
+                    f"cannot pin {size / 1e9:.2g} GB of host memory for the state of `auto`. Free "
+                    f"that much memory on the host or on {device}"
+                )
+
+        def release() -> None:
+            torch.cuda.synchronize(device)
+            runtime.cudaHostUnregister(pages.data_ptr())
+
+        weakref.finalize(self, release).atexit = False
+        self.__cuda_array_interface__ = {
+            "version": 2,
+            "shape": (size,),
+            "typestr": "|u1",
+            "data": (pages.data_ptr(), False),
+        }
+
+
+class HostBuffer:
+    """Memory for one transfer to or from a device at a time. The caller waits for the device."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._is_pinned = _streams.has_streams(device)
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+    def take(self, size: int) -> torch.Tensor:
+        if size > len(self._memory):
+            capacity = 1 << (size - 1).bit_length() if self._is_pinned else size
+            self._memory = torch.empty(
+                capacity, dtype=torch.uint8, device="cpu", pin_memory=self._is_pinned
+            )
+        return self._memory[:size]
+
+    def download(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
+        """Begin to copy flat tensors to the host. Those with larger elements must come first."""
+        if not self._is_pinned:
+            return [tensor.cpu() for tensor in tensors]
+        sizes = [tensor.nbytes for tensor in tensors]
+        parts = self.take(sum(sizes)).split_with_sizes(sizes)
+        return [
+            part.view(tensor.dtype).copy_(tensor, non_blocking=True)
+            for part, tensor in zip(parts, tensors)
+        ]
 
 
 class _PinnedBuffer:

@@ -1,257 +1,494 @@
-"""The kernels for NVIDIA and AMD GPUs. They follow send_pass.cpp and sparse_blocks.cpp.
+"""The passes of `auto` for NVIDIA and AMD GPUs. Each is one launch over the table of segments.
 
-A program works on a tile of blocks by groups. Consecutive groups are adjacent in memory, so reading
-a row is coalesced.
+The kernels with a codec work on a few rows of a block at a time. Consecutive groups are adjacent
+in memory, so reading a row is coalesced. They decode each message once per block, into registers.
+bfloat16 values are handled as integers, because older GPUs have no instructions for them.
 """
 # Triton would interpret annotations as the types of a kernel's arguments.
-# mypy: allow-untyped-defs, allow-untyped-decorators, allow-untyped-calls
+# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-decorators, allow-untyped-calls
 
 import inspect
-from typing import NamedTuple
 
 import torch
 import triton
 import triton.language as tl
 
-from . import _staging, _terms
-from ._kernels import TensorKernels
-from ._terms import Term, ceil_div
-from ._update import Piece, Update, WeightDecays
+from . import _table
+from ._table import DTYPES, Format, Messages, Round, Vectors
 
-_GROUPS, _SCALE_BYTES = tl.constexpr(_terms.GROUPS), tl.constexpr(_terms.SCALE_BYTES)
-_LANES = tl.constexpr(triton.next_power_of_2(_terms.GROUPS))
-_BLOCKS, _ELEMENTS = tl.constexpr(4), tl.constexpr(2048)  # per program
-
-
-class _DecayTable(NamedTuple):
-    """Weight decays on a device. The length is a power of two, for a binary search."""
-
-    firsts: torch.Tensor
-    fractions: torch.Tensor
-    factors: torch.Tensor
-
-    def search(self, piece: Piece) -> tuple[torch.Tensor, int]:
-        """Return the arguments of `_find_entry`."""
-        return self.firsts - piece.span.start, len(self.firsts).bit_length() - 1
+_GROUPS = tl.constexpr(_table.GROUPS)
+_SCALE_BYTES = tl.constexpr(_table.SCALE_BYTES)
+_LANES = tl.constexpr(triton.next_power_of_2(_table.GROUPS))
+_FLOAT32 = tl.constexpr(DTYPES[torch.float32])
+_BFLOAT16 = tl.constexpr(DTYPES[torch.bfloat16])
+_FIELDS = tl.constexpr(10)  # of a tacit_segment
+_TILE = tl.constexpr(2048)  # elements per program without a codec
+_ROWS = tl.constexpr(4)  # at a time
+_ROWS_PER_PROGRAM = 128  # or one block
+_MAX_REGISTERS = 168
 
 
-class TritonKernels(TensorKernels):
+class TritonKernels:
+    """Implements `Kernels`."""
+
     name = "Triton"
-    piece = 1 << 24
 
-    def prepare_decays(self, decays: WeightDecays, device: torch.device) -> _DecayTable:
-        def upload(values: tuple[float, ...], dtype: torch.dtype) -> torch.Tensor:
-            padding = (triton.next_power_of_2(len(values)) - len(values)) * values[-1:]
-            source = torch.tensor(values + padding, dtype=dtype, device="cpu")
-            target = torch.empty_like(source, device=device)
-            _staging.copy(target, source)
-            return target
+    def show_own(self, vectors: Vectors) -> list[int]:
+        table = vectors.table
+        differs = vectors.shared.new_zeros(len(table.segments), dtype=torch.int8)
+        skipped = vectors.shared.new_empty(table.programs(_TILE.value).total, dtype=torch.int8)
+        _launch_on_tiles(show_own, vectors, differs, skipped)
+        if segments := _indices_of(differs):
+            _launch_on_tiles(undo_show_own, vectors, differs, skipped)
+        return segments
 
-        return _DecayTable(
-            upload(decays.firsts, torch.int64),
-            upload(decays.fractions, torch.float32),
-            upload(decays.factors, torch.float32),
-        )
+    def compare_own(self, vectors: Vectors) -> list[int]:
+        differs = vectors.shared.new_zeros(len(vectors.table.segments), dtype=torch.int8)
+        _launch_on_tiles(compare_own, vectors, differs)
+        return _indices_of(differs)
 
-    def take_change(
-        self, piece: Piece, multiple: float, decay: float, decays: _DecayTable
-    ) -> torch.Tensor:
-        squares = piece.model.new_empty(ceil_div(len(piece.span), _ELEMENTS.value))
-        weights = float(multiple), float(decay)
-        table = decays.fractions, *decays.search(piece)
-        _launch_on_piece(take_change, piece, squares, *weights, *table)
+    def show_shared(self, vectors: Vectors) -> None:
+        _launch_on_tiles(show_shared, vectors)
+
+    def encode(self, vectors: Vectors, inputs: Round) -> torch.Tensor:
+        layout = inputs.own.layout
+        programs = vectors.table.programs(_blocks_per_program(layout) * layout.block_size)
+        squares = vectors.shared.new_empty(programs.total)
+        outputs = squares, inputs.samples, inputs.sample_stride
+        own = _describe(vectors, inputs.own)
+        _launch_on_blocks(encode, vectors, layout, 1, *_change(vectors, inputs), *own, *outputs)
         return squares.sum()
 
-    def shrink_shared(self, piece: Piece, decays: _DecayTable) -> None:
-        _launch_on_piece(shrink_shared, piece, decays.factors, *decays.search(piece))
+    def apply(self, vectors: Vectors, inputs: Round) -> None:
+        layout = inputs.mean.layout if len(inputs.mean.data) else inputs.own.layout
+        mix = map(float, (inputs.factor, inputs.lead, inputs.share, inputs.keep))
+        arguments = *_change(vectors, inputs), inputs.factors, *mix
+        messages = *_describe(vectors, inputs.own), *_describe(vectors, inputs.mean)
+        _launch_on_blocks(apply, vectors, layout, 2, *arguments, *messages, _capacity(inputs.mean))
 
-    def restore_model(self, piece: Piece, update: Update) -> None:
-        weights = update.factor, update.lead, update.share, update.keep
-        _launch_on_piece(restore_model, piece, *map(float, weights))
-
-    def pull_model(self, piece: Piece, keep: float) -> None:
-        _launch_on_piece(pull_model, piece, float(keep))
-
-    def encode(self, term: Term, values: torch.Tensor) -> None:
-        _launch_on_blocks(encode, term, values)
-
-    def add(self, term: Term, span: range, total: torch.Tensor) -> None:
-        term = term.covering(span).uploaded(total.device)
-        _launch_on_blocks(
-            add, term, total, term.span.start - span.start, len(span), float(term.weight)
-        )
+    def add(
+        self, vectors: Vectors, messages: Messages, factors: torch.Tensor, total: torch.Tensor
+    ) -> None:
+        arguments = total, factors, *_describe(vectors, messages), _capacity(messages)
+        _launch_on_blocks(add, vectors, messages.layout, 2, *arguments)
 
 
-def _launch(kernel, programs, *arguments):
-    with torch.cuda.device_of(arguments[0]):
-        # Fused multiply-add would round differently from other sites.
-        kernel[(programs,)](*arguments, enable_fp_fusion=False)
+def _indices_of(flags: torch.Tensor) -> list[int]:
+    return [index for index, is_set in enumerate(flags.tolist()) if is_set]
 
 
-def _launch_on_piece(kernel, piece, *arguments):
-    size = len(piece.span)
-    # Older GPUs have no instructions for bfloat16.
-    vectors = piece.model, piece.shared, piece.residual, piece.drift.view(torch.int16)
-    _launch(kernel, ceil_div(size, _ELEMENTS.value), *vectors, size, *arguments)
+def _blocks_per_program(layout):
+    return max(1, _ROWS_PER_PROGRAM // layout.group_size)
 
 
-def _launch_on_blocks(kernel, term, *arguments):
-    layout, size = term.layout, len(term.span)
-    programs = ceil_div(size, _BLOCKS.value * layout.block_size)
-    _launch(kernel, programs, term.data, size, layout.group_size, layout.code_bits, *arguments)
+def _capacity(messages):
+    """Return the number of messages for which a kernel is compiled."""
+    return max(2, triton.next_power_of_2(len(messages.data)))
+
+
+def _change(vectors, inputs):
+    state = vectors.shared, vectors.drift.view(torch.int16), vectors.residual
+    return *state, inputs.fractions, inputs.row_weights, inputs.multiple, float(inputs.decay)
+
+
+def _describe(vectors, messages):
+    data, weights, layout = messages
+    offsets = vectors.table.offsets(layout).on_device
+    return data, offsets, weights, len(data), data.stride(0), layout.group_size, layout.code_bits
+
+
+def _launch_on_tiles(kernel, vectors, *arguments):
+    has_progress = vectors.progress is not None
+    progress = vectors.progress if has_progress else vectors.shared
+    state = vectors.shared, vectors.drift.view(torch.int16), progress, int(has_progress)
+    _launch(kernel, vectors.table, _TILE.value, 4, *state, *arguments)
+
+
+def _launch_on_blocks(kernel, vectors, layout: Format, warps, *arguments):
+    blocks = _blocks_per_program(layout)
+    elements = blocks * layout.block_size
+    _launch(kernel, vectors.table, elements, warps, layout.group_size, blocks, *arguments)
+
+
+def _launch(kernel, table, elements, warps, *arguments):
+    programs = table.programs(elements)
+    if not programs.total:
+        return
+    location = table.rows, programs.on_device, len(table.segments)
+    # Fused multiply-add would round differently from other sites.
+    options = {"num_warps": warps, "enable_fp_fusion": False}
+    if torch.version.hip is None:  # without a limit, NVIDIA's assembler may prefer to spill
+        options["maxnreg"] = _MAX_REGISTERS
+    with torch.cuda.device_of(table.rows):
+        kernel[(programs.total,)](*location, *arguments, **options)
 
 
 def _kernel(function):
     """Compile a kernel once for all arguments, so that a change of plan does not pause training."""
-    return triton.jit(function, do_not_specialize=list(inspect.signature(function).parameters))
+    names = [name for name in inspect.signature(function).parameters if name.islower()]
+    return triton.jit(function, do_not_specialize=names)
+
+
+# The kernels without a codec.
 
 
 @_kernel
-def take_change(
-    model, shared, residual, drift, size, squares, multiple, decay, fractions, firsts, depth
+def show_own(table, starts, count, shared, drift, progress, has_progress, differs, skipped):
+    index, segment, i, at, mask = _find_tile(table, starts, count)
+    base = tl.load(shared + at, mask, 0.0)
+    own = _own(segment, base, drift + at, progress + at, has_progress, mask)
+    is_edited = _any(_load_weights(segment, i, mask) != _round(segment, base))
+    tl.store(skipped + tl.program_id(0), is_edited.to(tl.int8))
+    if is_edited:
+        tl.store(differs + index, 1)
+    else:
+        _store_weights(segment, i, own, mask)
+
+
+@_kernel
+def undo_show_own(table, starts, count, shared, drift, progress, has_progress, differs, skipped):
+    index, segment, i, at, mask = _find_tile(table, starts, count)
+    if (tl.load(differs + index) != 0) & (tl.load(skipped + tl.program_id(0)) == 0):
+        _store_weights(segment, i, tl.load(shared + at, mask), mask)
+
+
+@_kernel
+def compare_own(table, starts, count, shared, drift, progress, has_progress, differs):
+    index, segment, i, at, mask = _find_tile(table, starts, count)
+    base = tl.load(shared + at, mask, 0.0)
+    own = _own(segment, base, drift + at, progress + at, has_progress, mask)
+    if _any(_load_weights(segment, i, mask) != own):
+        tl.store(differs + index, 1)
+
+
+@_kernel
+def show_shared(table, starts, count, shared, drift, progress, has_progress):
+    _, segment, i, at, mask = _find_tile(table, starts, count)
+    base = tl.load(shared + at, mask, 0.0)
+    if has_progress != 0:
+        start = _round(segment, base + _widen(tl.load(drift + at, mask, 0)))
+        tl.store(progress + at, _load_weights(segment, i, mask) - start, mask)
+    _store_weights(segment, i, base, mask)
+
+
+@triton.jit
+def _own(segment, base, drift, progress, has_progress, mask):
+    own = _round(segment, base + _widen(tl.load(drift, mask, 0)))
+    if has_progress != 0:
+        own = _round(segment, own + tl.load(progress, mask, 0.0))
+    return own
+
+
+# The kernels with a codec. `m` is the group size of the blocks that a program walks through.
+
+
+# fmt: off
+@_kernel
+def encode(
+    table, starts, count, m, blocks,
+    shared, drift, residual, fractions, row_weights, multiple, decay,
+    own, own_offsets, own_weights, own_count, own_stride, own_m, own_bits,
+    squares, samples, sample_stride,
 ):
-    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    start = _load_start(shared + i, drift + i, i < size)
-    decayed = tl.load(fractions + _find_entry(firsts, depth, i)) * start
-    change = tl.load(model + i, i < size, 0.0) - start + decayed
-    held = tl.load(residual + i, i < size, 0.0)
-    tl.store(residual + i, decay * held + multiple * change, i < size)
-    tl.store(model + i, change, i < size)
-    tl.store(squares + tl.program_id(0), tl.sum(change * change))
+    # fmt: on
+    index, segment, first_block, last_block = _find_blocks(table, starts, count, m, blocks)
+    state = _state_of(segment, shared, drift, residual)
+    fraction = tl.load(fractions + _field(segment, _TENSOR))
+    samples += tl.load(segment[0] + _FIRST) // sample_stride
+    phase = (tl.load(segment[0] + _FIRST) % sample_stride).to(tl.int32)
+    total = tl.zeros((_ROWS, _LANES), tl.float32)
+    if _field(segment, _IS_ENCODED) == 0:
+        last_block = first_block
+    for block in range(first_block, last_block):
+        keys = tl.zeros((_ROWS, _LANES), tl.int32)
+        for top in range(0, m, _ROWS):
+            row, i, mask = _rows_of(segment, m, block, top)
+            _, _, change, _, codec_input = _take_change(
+                segment, state, i, mask, fraction, row_weights, multiple, decay
+            )
+            total += change * change
+            is_sampled = mask & ((phase + i) % sample_stride == 0)
+            tl.store(samples + (phase + i) // sample_stride, change, is_sampled)
+            bits = codec_input.to(tl.int32, bitcast=True)
+            keys = tl.maximum(keys, bits & 0x7FFFF800 | (0x3FF - row) << 1 | bits >> 31 & 1)
+        if own_count != 0:
+            data = own + tl.load(own_offsets + index) + block * _block_bytes(own_bits)
+            _store_block(data, own_bits, _groups_in(segment, m, block), tl.max(keys, 0))
+    tl.store(squares + tl.program_id(0), tl.sum(total))
 
 
+# fmt: off
 @_kernel
-def shrink_shared(model, shared, residual, drift, size, factors, firsts, depth):
-    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    factor = tl.load(factors + _find_entry(firsts, depth, i))
-    tl.store(shared + i, factor * tl.load(shared + i, i < size, 0.0), i < size)
-
-
-@_kernel
-def restore_model(model, shared, residual, drift, size, factor, lead, share, keep):
-    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    update = factor * tl.load(model + i, i < size, 0.0)
-    held = tl.load(residual + i, i < size, 0.0) - lead * update
-    start = _load_start(shared + i, drift + i, i < size)
-    tl.store(model + i, keep * (update + start) + share * held, i < size)
-    tl.store(residual + i, held, i < size)
-
-
-@_kernel
-def pull_model(model, shared, residual, drift, size, keep):
-    i = tl.program_id(0) * _ELEMENTS + tl.arange(0, _ELEMENTS)
-    target = tl.load(shared + i, i < size, 0.0)
-    bits = (tl.load(model + i, i < size, 0.0) - keep * target).to(tl.int32, bitcast=True)
-    rounded = (bits + (bits >> 16 & 1) + 0x7FFF) >> 16
-    tl.store(drift + i, rounded.to(tl.int16), i < size)
-    tl.store(model + i, target + (rounded << 16).to(tl.float32, bitcast=True), i < size)
-
-
-@_kernel
-def encode(data, size, group_size, code_bits, values):
-    data, first, length, groups = _locate(data, size, group_size, code_bits)
+def apply(
+    table, starts, count, m, blocks,
+    shared, drift, residual, fractions, row_weights, multiple, decay,
+    factors, factor, lead, share, keep,
+    own, own_offsets, own_weights, own_count, own_stride, own_m, own_bits,
+    mean, mean_offsets, mean_weights, mean_count, mean_stride, mean_m, mean_bits,
+    CAPACITY: tl.constexpr,
+):
+    # fmt: on
+    index, segment, first_block, last_block = _find_blocks(table, starts, count, m, blocks)
+    state = _state_of(segment, shared, drift, residual)
+    fraction = tl.load(fractions + _field(segment, _TENSOR))
+    shrink = tl.load(factors + _field(segment, _TENSOR))
+    own += tl.load(own_offsets + index)
+    own_weight = tl.load(own_weights, own_count != 0, 0.0)
+    mean += tl.load(mean_offsets + index)
     group = tl.arange(0, _LANES)[None, :]
-    byte = tl.arange(0, _LANES // 8)[None, :]
-    plane_bytes = tl.cdiv(groups, 8)
-    keys = tl.zeros((_BLOCKS, _LANES), tl.int32)
-    for row in range(group_size):
-        i = row * groups + group
-        bits = tl.load(values + first + i, (group < groups) & (i < length), 0.0).to(
-            tl.int32, bitcast=True
+    for block in range(first_block, last_block):
+        groups = _groups_in(segment, m, block)
+        entries = _decode_all(
+            mean, mean_weights, mean_count, mean_stride, mean_bits, block, groups, CAPACITY
         )
-        keys = tl.maximum(keys, bits & 0x7FFFF800 | (0x3FF - row) << 1 | bits >> 31 & 1)
-    scale, codes = _quantize(keys)
-    tl.store(
-        data + byte, (scale >> 8 * (byte & 1)).to(tl.uint8), (byte < _SCALE_BYTES) & (length > 0)
-    )
-    for bit in range(code_bits):
-        plane = tl.sum(tl.reshape((codes >> bit & 1) << group % 8, (_BLOCKS, _LANES // 8, 8)), 2)
-        tl.store(
-            data + _SCALE_BYTES + bit * plane_bytes + byte, plane.to(tl.uint8), byte < plane_bytes
-        )
-    negated = -(scale << 16).to(tl.float32, bitcast=True)
-    _scatter(values, size, first, length, groups, negated, codes)
+        is_aligned = group < tl.where((own_count != 0) & (own_m == m), groups, 0)
+        own_rows, own_values = _decode(own, own_bits, block, groups, group, is_aligned)
+        for top in range(0, m, _ROWS):
+            row, i, mask = _rows_of(segment, m, block, top)
+            base, start, _, change, held = _take_change(
+                segment, state, i, mask, fraction, row_weights, multiple, decay
+            )
+            is_sent = own_rows == row
+            sent = tl.broadcast_to(own_values, (_ROWS, _LANES))
+            if (own_count != 0) & (own_m != m):  # in the round in which the plan changes
+                is_sent, sent = _decode_elements(segment, own, own_m, own_bits, i, mask)
+            update = factor * change
+            held = tl.where(is_sent, held - sent, held) - lead * update
+            mix = keep * (update + start) + share * held
+            mix = tl.where(is_sent, mix + own_weight * sent, mix)
+            base = _add_entries(shrink * base, row, entries, CAPACITY)
+            tl.store(state[0] + i, base, mask)
+            tl.store(state[1] + i, _narrow(mix - keep * base), mask)
+            tl.store(state[2] + i, held, mask)
+            _store_weights(segment, i, base, mask)
 
 
+# fmt: off
 @_kernel
-def add(data, size, group_size, code_bits, total, offset, total_size, weight):
-    data, first, length, groups = _locate(data, size, group_size, code_bits)
-    group, codes = tl.arange(0, _LANES)[None, :], tl.zeros((_BLOCKS, _LANES), tl.int32)
-    for bit in range(code_bits):
-        plane = tl.load(
-            data + _SCALE_BYTES + bit * tl.cdiv(groups, 8) + group // 8, group < groups, 0
-        ).to(tl.int32)
-        codes |= (plane >> group % 8 & 1) << bit
-    scale = (
-        tl.load(data, length > 0, 0).to(tl.int32) << 16
-        | tl.load(data + 1, length > 0, 0).to(tl.int32) << 24
-    )
-    weighted = weight * scale.to(tl.float32, bitcast=True)
-    _scatter(total, total_size, offset + first, length, groups, weighted, codes)
+def add(
+    table, starts, count, m, blocks, total, factors,
+    data, offsets, weights, message_count, stride, message_m, bits,
+    CAPACITY: tl.constexpr,
+):
+    # fmt: on
+    index, segment, first_block, last_block = _find_blocks(table, starts, count, m, blocks)
+    total += tl.load(segment[0] + _OFFSET)
+    data += tl.load(offsets + index)
+    factor = tl.load(factors + _field(segment, _TENSOR))
+    for block in range(first_block, last_block):
+        groups = _groups_in(segment, m, block)
+        entries = _decode_all(data, weights, message_count, stride, bits, block, groups, CAPACITY)
+        for top in range(0, m, _ROWS):
+            row, i, mask = _rows_of(segment, m, block, top)
+            values = factor * tl.load(total + i, mask, 0.0)
+            tl.store(total + i, _add_entries(values, row, entries, CAPACITY), mask)
 
 
 @triton.jit
-def _load_start(shared, drift, mask):
-    bits = tl.load(drift, mask, 0).to(tl.int32) << 16
-    return tl.load(shared, mask, 0.0) + bits.to(tl.float32, bitcast=True)
+def _take_change(segment, state, i, mask, fraction, row_weights, multiple, decay):
+    """Return the shared model, the start, the change, the weighted one, and the codec's input."""
+    base = tl.load(state[0] + i, mask, 0.0)
+    start = base + _widen(tl.load(state[1] + i, mask, 0))
+    residual = tl.load(state[2] + i, mask, 0.0)
+    weights = _load_weights(segment, i, mask)
+    if segment[2] != _FLOAT32:  # the rounding error is not a change
+        weights = weights - _round(segment, start) + start
+    change = weights - start + fraction * start
+    weighted = change
+    codec_input = decay * residual + multiple * change
+    if segment[4] != 0:
+        rows = _field(segment, _ROW) + (_field(segment, _COLUMN) + i) // segment[4]
+        weight = tl.load(row_weights + rows, mask, 1.0)
+        weighted = weight * change
+        codec_input += multiple * (weight - 1) * change
+    return base, start, change, weighted, codec_input
+
+
+# The blocks of a message.
 
 
 @triton.jit
-def _find_entry(firsts, depth, i):
-    """Return the index of the last entry that does not start after each element."""
-    entry = tl.zeros_like(i)
-    for level in range(depth):
-        later = entry + (1 << (depth - 1 - level))
-        entry = tl.where(tl.load(firsts + later) <= i, later, entry)
-    return entry
+def _block_bytes(bits):
+    return _SCALE_BYTES + bits * (_LANES // 8)
 
 
 @triton.jit
-def _locate(data, size, group_size, code_bits):
-    """Return the bytes, first element, length and group count of each of this program's blocks."""
-    block = tl.program_id(0) * _BLOCKS + tl.arange(0, _BLOCKS)[:, None]
-    first = block * _GROUPS * group_size
-    length = tl.minimum(tl.maximum(size - first, 0), group_size * _GROUPS)
-    return (
-        data + block * (code_bits * (_LANES // 8) + _SCALE_BYTES),
-        first,
-        length,
-        tl.cdiv(length, group_size),
-    )
+def _groups_in(segment, m, block):
+    return tl.cdiv(tl.minimum(segment[3] - block * _GROUPS * m, _GROUPS * m), m)
+
+
+@triton.jit
+def _rows_of(segment, m, block, top):
+    """Return the numbers of some rows of a block, their elements, and which of those exist."""
+    groups = _groups_in(segment, m, block)
+    row = top + tl.arange(0, _ROWS)[:, None]
+    group = tl.arange(0, _LANES)[None, :]
+    i = block * _GROUPS * m + row * groups + group
+    return row, i, (group < groups) & (row < m) & (i < segment[3])
+
+
+@triton.jit
+def _store_block(data, bits, groups, keys):
+    scale, codes = _quantize(keys)
+    byte = tl.arange(0, _LANES // 8)
+    width = tl.cdiv(groups, 8)
+    tl.store(data + byte, (scale >> 8 * (byte & 1)).to(tl.uint8), byte < _SCALE_BYTES)
+    for bit in range(bits):
+        shifted = (codes >> bit & 1) << tl.arange(0, _LANES) % 8
+        plane = tl.sum(tl.reshape(shifted, (_LANES // 8, 8)), 1)
+        tl.store(data + _SCALE_BYTES + bit * width + byte, plane.to(tl.uint8), byte < width)
 
 
 @triton.jit
 def _quantize(keys):
-    """Return the 16 bits of each block's scale, and each group's code."""
-    exponent = tl.maximum(tl.max(keys, 1, keep_dims=True) >> 23, 32)
-    unit = ((exponent - 15) << 23).to(tl.float32, bitcast=True)
-    per_unit = ((254 - (exponent - 15)) << 23).to(tl.float32, bitcast=True)
-    sizes = (
-        tl.where(exponent < 255, keys & 0x7FFFF800, 0).to(tl.float32, bitcast=True) * per_unit
-    ).to(tl.int32)
-    mean = _quotient_of_sums(sizes, tl.minimum(sizes, 1))
+    """Return the 16 bits of a block's scale, and each group's code."""
+    exponent = tl.maximum(tl.max(keys, 0, keep_dims=True) >> 23, 32)
+    unit = _widen((exponent - 15) << 7)
+    per_unit = _widen((254 - (exponent - 15)) << 7)
+    magnitudes = tl.where(exponent < 255, keys & 0x7FFFF800, 0).to(tl.float32, bitcast=True)
+    sizes = (magnitudes * per_unit).to(tl.int32)
+    mean = tl.sum(sizes) // tl.maximum(tl.sum(tl.minimum(sizes, 1)), 1)
     is_sent = 2 * sizes >= tl.maximum(mean, 1)
-    units = _quotient_of_sums(tl.where(is_sent, sizes, 0), is_sent.to(tl.int32))
+    units = tl.sum(tl.where(is_sent, sizes, 0)) // tl.maximum(tl.sum(is_sent.to(tl.int32)), 1)
     scale = (units.to(tl.float32) * unit).to(tl.int32, bitcast=True) >> 16
-    codes = (0x3FF - (keys >> 1 & 0x3FF) + 1) << 1 | keys & 1
+    codes = (0x400 - (keys >> 1 & 0x3FF)) << 1 | keys & 1
     return tl.where(exponent < 255, scale, 0x7FC0), tl.where(is_sent, codes, 0)
 
 
 @triton.jit
-def _quotient_of_sums(dividends, divisors):
-    return tl.sum(dividends, 1, keep_dims=True) // tl.maximum(
-        tl.sum(divisors, 1, keep_dims=True), 1
-    )
+def _decode(message, bits, block, groups, group, mask):
+    """Return the row and the value of some groups' entries. The row is -1 if there is none."""
+    data = message + block * _block_bytes(bits) + 0 * group
+    code = 0 * group
+    for bit in range(bits):
+        plane = tl.load(data + _SCALE_BYTES + bit * tl.cdiv(groups, 8) + group // 8, mask, 0)
+        code |= (plane.to(tl.int32) >> group % 8 & 1) << bit
+    scale = tl.load(data, mask, 0).to(tl.int32) | tl.load(data + 1, mask, 0).to(tl.int32) << 8
+    return (code >> 1) - 1, _widen(scale ^ (code & 1) << 15)
 
 
 @triton.jit
-def _scatter(total, total_size, first, length, groups, scale, codes):
-    """Add the decoded blocks, which start at the elements `first` of a vector.
+def _decode_elements(segment, message, m, bits, i, mask):
+    """Return whether a message has entries for any elements, and their values."""
+    block = i // (_GROUPS * m)
+    within = i % (_GROUPS * m)
+    groups = tl.maximum(_groups_in(segment, m, block), 1)
+    rows, values = _decode(message, bits, block, groups, within % groups, mask)
+    return rows == within // groups, values
 
-    No two groups share an element.
-    """
-    within = ((codes >> 1) - 1) * groups + tl.arange(0, _LANES)[None, :]
-    i = first + within
-    is_sent = (codes > 1) & (within < length) & (i >= 0) & (i < total_size)
-    values = scale * tl.where(codes & 1 == 0, 1.0, -1.0)
-    tl.store(total + i, tl.load(total + i, is_sent, 0.0) + values, is_sent)
+
+@triton.jit
+def _decode_all(data, weights, count, stride, bits, block, groups, CAPACITY: tl.constexpr):
+    """Return the rows and the weighted values of a block, for each message."""
+    group = tl.arange(0, _LANES)[None, :]
+    entries = ()
+    for k in tl.static_range(CAPACITY):
+        mask = group < tl.where(k < count, groups, 0)
+        rows, values = _decode(data + k * stride.to(tl.int64), bits, block, groups, group, mask)
+        values *= tl.load(weights + k, k < count, 0.0)
+        entries += (rows, values)  # type: ignore[assignment]
+    return entries
+
+
+@triton.jit
+def _add_entries(values, row, entries, CAPACITY: tl.constexpr):
+    for k in tl.static_range(CAPACITY):
+        values = tl.where(entries[2 * k] == row, values + entries[2 * k + 1], values)
+    return values
+
+
+# The table. A `segment` is a tuple of its entry's address, its weights, type, size and columns.
+
+_DTYPE, _SIZE, _FIRST, _OFFSET, _TENSOR, _IS_ENCODED, _ROW, _COLUMN, _COLUMNS = map(
+    tl.constexpr, range(1, _FIELDS.value)
+)
+
+
+@triton.jit
+def _find_segment(table, starts, count):
+    """Return the index of this program's segment, that segment, and the program's number in it."""
+    index = 0 * count
+    end = count
+    while end - index > 1:
+        middle = (index + end) // 2
+        is_later = tl.load(starts + middle) <= tl.program_id(0)
+        index = tl.where(is_later, middle, index)
+        end = tl.where(is_later, end, middle)
+    entry = table + index * _FIELDS
+    dtype = tl.load(entry + _DTYPE).to(tl.int32)
+    size = tl.load(entry + _SIZE).to(tl.int32)
+    columns = tl.load(entry + _COLUMNS).to(tl.int32)
+    number = tl.program_id(0) - tl.load(starts + index).to(tl.int32)
+    return index, (entry, tl.load(entry), dtype, size, columns), number
+
+
+@triton.jit
+def _find_tile(table, starts, count):
+    """Also return the elements' positions in the segment and in the state, and which exist."""
+    index, segment, tile = _find_segment(table, starts, count)
+    i = tile * _TILE + tl.arange(0, _TILE)
+    return index, segment, i, tl.load(segment[0] + _OFFSET) + i, i < segment[3]
+
+
+@triton.jit
+def _find_blocks(table, starts, count, m, blocks):
+    index, segment, number = _find_segment(table, starts, count)
+    end = tl.minimum((number + 1) * blocks, tl.cdiv(segment[3], _GROUPS * m))
+    return index, segment, number * blocks, end
+
+
+@triton.jit
+def _field(segment, field):
+    return tl.load(segment[0] + field).to(tl.int32)
+
+
+@triton.jit
+def _state_of(segment, shared, drift, residual):
+    offset = tl.load(segment[0] + _OFFSET)
+    return shared + offset, drift + offset, residual + offset
+
+
+@triton.jit
+def _load_weights(segment, i, mask):
+    if segment[2] == _FLOAT32:
+        values = tl.load(segment[1].to(tl.pointer_type(tl.float32)) + i, mask, 0.0)
+    else:
+        bits = tl.load(segment[1].to(tl.pointer_type(tl.int16)) + i, mask, 0)
+        half = bits.to(tl.float16, bitcast=True).to(tl.float32)
+        values = tl.where(segment[2] == _BFLOAT16, _widen(bits), half)
+    return values
+
+
+@triton.jit
+def _store_weights(segment, i, values, mask):
+    if segment[2] == _FLOAT32:
+        tl.store(segment[1].to(tl.pointer_type(tl.float32)) + i, values, mask)
+    else:
+        half = values.to(tl.float16).to(tl.int16, bitcast=True)
+        bits = tl.where(segment[2] == _BFLOAT16, _narrow(values), half)
+        tl.store(segment[1].to(tl.pointer_type(tl.int16)) + i, bits, mask)
+
+
+@triton.jit
+def _round(segment, values):
+    if segment[2] != _FLOAT32:
+        half = values.to(tl.float16).to(tl.float32)
+        values = tl.where(segment[2] == _BFLOAT16, _widen(_narrow(values)), half)
+    return values
+
+
+@triton.jit
+def _narrow(values):
+    """Return the bits of the nearest bfloat16."""
+    bits = values.to(tl.int32, bitcast=True)
+    return (bits + (bits >> 16 & 1) + 0x7FFF >> 16).to(tl.int16)
+
+
+@triton.jit
+def _widen(bits):
+    return (bits.to(tl.int32) << 16).to(tl.float32, bitcast=True)
+
+
+@triton.jit
+def _any(flags):
+    return tl.max(flags.to(tl.int32)) != 0

@@ -113,6 +113,12 @@ def confine(training: Training) -> None:
         if module in hooks:
             training.observe_method(module, method_name)
 
+    def set_post_optim_event(original: Function, module: Any, event: object) -> None:
+        """Let the next all-gather wait for the whole stream, where tacit writes the shards."""
+        if module not in hooks:
+            original(module, event)
+
+    wraps(cast(Any, fsdp).FSDPModule, "set_post_optim_event")(set_post_optim_event)
     wraps(cast(Any, fsdp).FSDPModule, "set_gradient_divide_factor")(set_divide_factor)
     wraps(cast(Any, fsdp).FSDPModule, "set_all_reduce_hook")(set_hook)
     wraps(fsdp, "register_fsdp_forward_method")(register_forward_method)

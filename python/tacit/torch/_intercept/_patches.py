@@ -18,13 +18,13 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_leaves
 
 from ..._errors import ConfigError
 from ..._startup import sitecustomize as children
-from .._replica._masters import optimized_parameters
+from .._replica._masters import optimized_parameters, without_gradients
 from . import _fsdp, _group, _zero
 from ._training import Training
 from ._wrapping import Function, uncompiled, wraps
@@ -35,7 +35,7 @@ _c10d: Any = dist.distributed_c10d
 class StepObserver(Protocol):
     def before_backward(self) -> None: ...
     def after_backward(self, loss: torch.Tensor | None) -> None: ...
-    def before_step(self, optimizer: Optimizer) -> None: ...
+    def before_step(self, optimizer: Optimizer, awaits_closure: bool = False) -> None: ...
     def after_step(self, optimizer: Optimizer) -> None: ...
     def cancel_step(self, optimizer: Optimizer) -> None: ...
 
@@ -52,6 +52,7 @@ def install(training: Training) -> None:
     children.after_import("deepspeed", lambda: _zero.confine(training))
     _save_first_site(training)
     _follow_optimizers(training)
+    _complete_skipped_steps(training)
     _show_shared_model(training)
     observe_steps(training)
 
@@ -97,7 +98,7 @@ def observe_steps(observer: StepObserver) -> None:
         closure = closure if callable(closure) else None  # some optimizers take a loss there
         is_deferred = closure is not None and _calls_closure_first(optimizer)
         if not is_deferred:
-            observer.before_step(optimizer)
+            observer.before_step(optimizer, awaits_closure=closure is not None)
         if closure is None:
             return None
 
@@ -398,7 +399,7 @@ def _follow_optimizers(training: Training) -> None:
         original: Function, scaler: Any, optimizer: Any, state: Any, *args: Any, **kwargs: Any
     ) -> Any:
         if training.has_own_gradients(optimizer) and any(state["found_inf_per_device"].values()):
-            with _without_gradients(optimizer):
+            with without_gradients(optimizer):
                 return optimizer.step(*args, **kwargs)
         return original(scaler, optimizer, state, *args, **kwargs)
 
@@ -409,13 +410,37 @@ def _follow_optimizers(training: Training) -> None:
         original(scheduler, metrics, *args, **kwargs)
 
 
+def _complete_skipped_steps(training: Training) -> None:
+    """Take an empty step if the script drops gradients that are not finite; see `_skips`."""
+
+    @wraps(Optimizer, "zero_grad")
+    def _(original: Function, optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        training.before_zero_grad(optimized_parameters(optimizer))
+        original(optimizer, *args, **kwargs)
+
+    @wraps(torch.nn.Module, "zero_grad")
+    def _(original: Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> None:
+        training.before_zero_grad(module.parameters())
+        original(module, *args, **kwargs)
+
+    @wraps(torch.amp.GradScaler, "scale")
+    def _(original: Function, scaler: Any, outputs: Any) -> Any:
+        training.skips.has_scaler |= scaler.is_enabled()
+        return original(scaler, outputs)
+
+    @wraps(LRScheduler, "__init__")
+    def _(original: Function, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+        original(scheduler, *args, **kwargs)
+        training.skips.add_scheduler(scheduler)
+
+
 def _show_shared_model(training: Training) -> None:
     """Cover the ways to the weights that follow a pass without a step, besides `state_dict`."""
 
     @wraps(torch.nn.Module, "load_state_dict")
     def _(original: Function, module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
-        training.before_load(module)
-        return original(module, *args, **kwargs)
+        with training.loading(module):
+            return original(module, *args, **kwargs)
 
     @wraps(torch.nn.Module, "eval")
     def _(original: Function, module: torch.nn.Module) -> Any:
@@ -434,17 +459,6 @@ def _show_shared_model(training: Training) -> None:
 
     for name in ("state_dict", "load_state_dict"):
         wraps(Optimizer, name)(access_state)
-
-
-@contextlib.contextmanager
-def _without_gradients(optimizer: Optimizer) -> Iterator[None]:
-    """Hide an optimizer's gradients, and restore them unless the block raises."""
-    gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
-    for parameter in gradients:
-        parameter.grad = None
-    yield
-    for parameter, gradient in gradients.items():
-        parameter.grad = gradient
 
 
 def _backend_of(group: Any) -> _group.CrossSiteBackend:

@@ -20,7 +20,7 @@ from .._job._collectives import Collectives, Transfer, Usage
 from .._job._copies import copy_weights
 from .._job._mailbox import Mailbox
 from .._replica import _shards
-from .._replica._masters import optimized_parameters
+from .._replica._masters import optimized_parameters, without_gradients
 from .._replica._optimizers import find_weight_copy
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
@@ -29,6 +29,7 @@ from .._sync._driver import Circumstances
 from .._sync._part import UNSEEN_BACKWARD, Part, Stage
 from .._sync._statistics import averaged_statistics
 from ._checks import StartChecks
+from ._skips import Skips
 from ._status import Status, Traffic
 from ._wrapped import ReplicatedModel, ShardedModel, WrappedModel
 from ._wrapping import uncompiled
@@ -50,6 +51,7 @@ class Training:
     Attributes:
         current: The instance that follows this process's script, if any.
         checks: Those before an optimizer's first update.
+        skips: The steps that the script has skipped on this site alone.
         group: The process group that the script has last passed to DDP, or None for the default.
         has_begun: Whether the script has called `init_process_group`.
         sharding_note: Explains that sharding has been confined to the sites, if it has.
@@ -62,6 +64,7 @@ class Training:
         self.usage = Usage(warns=collectives.network.rank == 0)
         self.mailbox = Mailbox(collectives)
         self.checks = StartChecks(collectives)
+        self.skips = Skips(collectives)
         self.group: Any = None
         self.has_begun = False
         self.sharding_note = ""
@@ -84,6 +87,7 @@ class Training:
         self._is_averaged = False
         self._step_begin_s = time.monotonic()
         self._traffic = Traffic(0, 0, "")
+        collectives.count_pending_steps = lambda: len(self._awaiting_step())
         network = collectives.network
         self._status = Status(collectives, self._read_traffic) if network.is_first_of_site else None
 
@@ -241,7 +245,7 @@ class Training:
             return True
         return False
 
-    def before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer, awaits_closure: bool = False) -> None:
         for module, model in list(self._models.items()):
             if _completes_pass(module, model, optimizer):
                 self.after_reduction(model)
@@ -249,10 +253,14 @@ class Training:
                 self._require_all_ranks(f"the loss over gathered features ({model.features})")
         self._weights = self.usage.weights
         self.usage.is_distributing = optimizer in self._dividing
+        self.skips.before_step(optimizer)
+        self._begin_step(optimizer, awaits_closure)
+
+    def _begin_step(self, optimizer: Optimizer, awaits_closure: bool = False) -> None:
         wrapped = self._wrapped_parts()
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage != Stage.IDLE or part in wrapped:
-                part.before_step()
+                part.before_step(awaits_closure)
         self._running.add(optimizer)
 
     def cancel_step(self, optimizer: Optimizer) -> None:
@@ -292,22 +300,38 @@ class Training:
             self._step_begin_s = time.monotonic()
             self._count_step(part)
 
+    def before_zero_grad(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Take an empty step if the script has skipped one, because other sites may not have."""
+        if not (parts := self._awaiting_step()):
+            return
+        ids = set(map(id, parameters))
+        for optimizer in dict.fromkeys(part.replica.optimizer for part in parts if part.ids <= ids):
+            if optimizer in self._running:  # in a closure
+                continue
+            if self.skips.is_skipped(optimizer, self.usage.step, self.ranks):
+                with without_gradients(optimizer):
+                    self._begin_step(optimizer)
+                    self.after_step(optimizer)
+
     def synchronizes(self, optimizer: Optimizer) -> bool:
         return bool(self._parts_of(optimized_parameters(optimizer)))
 
     def has_own_gradients(self, optimizer: Optimizer) -> bool:
         """Return whether other sites may take a step that an overflow would skip on this one."""
         parts = self._parts_of(optimized_parameters(optimizer))
-        return any(part.stage in (Stage.COMPUTED, Stage.BEGUN) for part in parts)
+        return any(part.has_own_gradients for part in parts)
 
-    def before_load(self, module: Module) -> None:
+    @contextlib.contextmanager
+    def loading(self, module: Module) -> Iterator[None]:
         self.checks.has_loaded = True
         for model in self._models.values():
             model.unattached = {}
             if isinstance(model, ShardedModel) and not model.passes:
                 model.is_checked = False
-        for part in self._parts_of(module.parameters()):
-            part.before_load()
+        with contextlib.ExitStack() as stack:
+            for part in self._parts_of(module.parameters()):
+                stack.enter_context(part.loading())
+            yield
 
     def before_evaluation(self, module: Module) -> None:
         """Ignore layers that stay in eval mode during training, such as frozen normalization."""
@@ -349,6 +373,10 @@ class Training:
 
     def finish(self) -> None:
         """Wait until all ranks have reached the end of the script."""
+        if dist.is_initialized():
+            self.before_zero_grad(
+                p for part in self._parts for p in part.replica.parameters.values()
+            )
         self.collectives.timeout_s = float("inf")
         self.collectives.run("the end of the script")
         if self._backward_passes and not (self._parts or self.usage.step):
@@ -395,30 +423,29 @@ class Training:
                 part
                 for part in self._parts
                 if part.ids & reduced
-                and (
-                    part.was_replaced()
-                    or (part.ids & equal and not part.has_equal_weights)
-                    or self._drops_frozen(part)
-                )
+                and (part.was_replaced() or (part.ids & equal and not part.has_equal_weights))
             ]
         )
+        for part in self._parts:
+            if part.ids & reduced:
+                self._follow_frozen(part)
         for reference in reversed(self._optimizers):  # the newest one is most likely in use
             if (optimizer := reference()) is not None:
                 self._attach(optimizer, reduced)
 
-    def _drops_frozen(self, part: Part) -> bool:
-        """Return whether to replace a part, whose late updates would change newly frozen tensors.
+    def _follow_frozen(self, part: Part) -> None:
+        """Drop the late updates of newly frozen tensors.
 
-        That loses the unsent updates of all tensors, so a tensor that the script freezes and
-        unfreezes in quick succession counts only the first time.
+        A tensor that the script freezes and unfreezes in quick succession would never be trained,
+        so it counts only the first time.
         """
         frozen = {id(p) for p in part.replica.parameters.values() if not p.requires_grad}
         if not part.has_shared_model or frozen == part.ids:
-            return False
+            return
         step = self.usage.step
-        is_new = any(step - self._frozen_steps.get(key, -math.inf) > _PHASE_STEPS for key in frozen)
-        self._frozen_steps |= dict.fromkeys(frozen, step)
-        return is_new
+        earlier = self._frozen_steps
+        part.freeze({key for key in frozen if step - earlier.get(key, -math.inf) > _PHASE_STEPS})
+        earlier |= dict.fromkeys(frozen, step)
 
     def _report_gradients(self, models: list[WrappedModel], loss: torch.Tensor | None) -> None:
         for part in self._parts:
@@ -535,6 +562,12 @@ class Training:
     def _parts_of(self, parameters: Iterable[torch.Tensor]) -> list[Part]:
         ids = set(map(id, parameters))
         return [part for part in self._parts if part.ids & ids]
+
+    def _awaiting_step(self) -> list[Part]:
+        """Return the parts whose gradients the site has averaged, but not the job."""
+        parts = [part for part in self._parts if part.has_own_gradients]
+        reduced = [model for model in self._models.values() if model.is_reduced] if parts else []
+        return [p for p in parts if any(not p.ids.isdisjoint(one.parameters) for one in reduced)]
 
     def _wrapped_parts(self) -> list[Part]:
         models = [model for model in self._models.values() if not model.is_abandoned]

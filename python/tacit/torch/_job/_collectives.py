@@ -29,6 +29,7 @@ _LAST_MESSAGES_S = 2  # by which the report of a failure may overtake them
 _COSTLY_STEPS = 8  # in a row
 _COSTLY_CALLS = 4  # per step
 _MAX_METRICS = 64  # elements
+SKIPPED_SCHEDULER = "a step after one without scheduler.step()"
 _MAIN_THREAD = "collectives"
 _OWN_CODE = os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__))
 
@@ -40,7 +41,13 @@ class Call(NamedTuple):
     group: int
     clock: int
     location: str
+    pending_steps: int = 0  # that the script may have skipped, and tacit has yet to complete
     generation: int = 0  # of a result
+
+    def is_at_step_of(self, other: Call) -> bool:
+        earlier, later = sorted([self, other], key=lambda call: call.clock)
+        steps = later.clock - earlier.clock
+        return steps in (0, earlier.pending_steps - later.pending_steps)
 
 
 @dataclasses.dataclass
@@ -123,6 +130,7 @@ class Collectives:
         network: The job's network.
         survivors: Its members.
         clock: Counts the points at which DDP would have synchronized all ranks.
+        count_pending_steps: Returns the field of `Call`.
         timeout_s: The time without progress after which a wait in training fails.
         waits: The time that this rank's main thread has waited for others.
     """
@@ -131,6 +139,7 @@ class Collectives:
         self.network = network
         self.survivors = Survivors(network)
         self.clock = 0
+        self.count_pending_steps: Callable[[], int] = lambda: 0
         self.timeout_s = 1800.0
         self.waits = Waits()
         self._lanes: dict[str, _Lane] = {}
@@ -157,8 +166,8 @@ class Collectives:
         ranks = sorted(ranks or range(network.size))
         sites = {site: list(members) for site, members in itertools.groupby(ranks, network.site_of)}
         head, *followers = sites[network.site]
-        clock = self.clock if _is_main_thread() else 0
-        call = Call(operation, zlib.crc32(repr(ranks).encode()), clock, script_location())
+        clock, pending = (self.clock, self.count_pending_steps()) if _is_main_thread() else (0, 0)
+        call = Call(operation, zlib.crc32(repr(ranks).encode()), clock, script_location(), pending)
         context = _Context(call, timeout_s or self.timeout_s)
         if network.rank == head:
             payloads = [
@@ -208,14 +217,20 @@ class Collectives:
         lines = self.run(purpose, own, ranks=ranks, timeout_s=timeout_s)
         return list(map(json.loads, lines.splitlines()))
 
-    def check(self) -> None:
-        """Raise an error if the job has failed, or a rank waits in a call that this one skipped."""
+    def check(self, is_stalled: bool = False) -> None:
+        """Raise an error if the job has failed, or a rank waits in a call that this one skipped.
+
+        If this rank `is_stalled` in a round, it cannot wait for that rank's pending steps.
+        """
         lane = self._lanes[_MAIN_THREAD]
         lane.follow(self.survivors.latest())
         wait_for_bytes(lane.channels.values(), 0)
         for peer, channel in lane.channels.items():
-            if channel.header is not None and Call(*channel.header).clock < self.clock:
-                raise self._mismatch(peer, Call(*channel.header), "has continued to train")
+            if channel.header is None:
+                continue
+            call = Call(*channel.header)
+            if call.clock + (0 if is_stalled else call.pending_steps) < self.clock:
+                raise self._mismatch(peer, call, "has continued to train")
 
     def _exchange_parts(
         self, context: _Context, payloads: list[Payload], combine: Combine, sizes: dict[int, int]
@@ -296,11 +311,19 @@ class Collectives:
 
     def _compare(self, own: Call, peer: int, header: list[Any] | None) -> None:
         other = own if header is None else Call(*header)
-        if other._replace(location=own.location, generation=own.generation) != own:
-            steps = "" if other.clock == own.clock else " after another number of steps"
+        if (other.operation, other.group) != (own.operation, own.group) or not own.is_at_step_of(
+            other
+        ):
+            steps = "" if own.is_at_step_of(other) else " after another number of steps"
             raise self._mismatch(peer, other, f"has reached {_describe(own)}{steps}")
 
     def _mismatch(self, peer: int, other: Call, own: str) -> Error:
+        if SKIPPED_SCHEDULER in (other.operation + own):
+            return Error(
+                "one site has skipped a step because its gradients were not finite, and has also "
+                "skipped scheduler.step(), so the sites' learning rates would differ. Step the "
+                "scheduler in every iteration, or all-reduce the decision to skip"
+            )
         return Error(
             f"{self.network.name(peer)} has reached {_describe(other)}, but "
             f"{self.network.name(self.network.rank)} {own}. All ranks must make such calls "

@@ -87,7 +87,7 @@ class Recorder:
         if loss is not None:
             self._pending.append(loss.float().sum())
 
-    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer, awaits_closure: bool = False) -> None:
         pass
 
     def cancel_step(self, optimizer: torch.optim.Optimizer) -> None:

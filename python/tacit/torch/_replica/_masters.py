@@ -4,17 +4,31 @@ The master weights must be synchronized in place of the parameters, which the op
 in its next step.
 """
 
+import contextlib
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 
+from . import _shards
+
 type Tensors = Mapping[str, torch.Tensor]
 
 
 def optimized_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+@contextlib.contextmanager
+def without_gradients(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Hide an optimizer's gradients, and restore them unless the block raises."""
+    gradients = {parameter: parameter.grad for parameter in optimized_parameters(optimizer)}
+    for parameter in gradients:
+        parameter.grad = None
+    yield
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
 
 
 def _starts_without_state(optimizer: torch.optim.Optimizer) -> bool:
@@ -117,10 +131,14 @@ class MasterWeights:
         return [copy for copies in self._copies.values() for copy in copies]
 
     def copy_to_parameters(self) -> None:
+        targets = []
+        sources = []
         for name, (master, *duplicates) in self._copies.items():
-            with torch.no_grad():
-                for tensor in (self._parameters[name], *duplicates):
-                    tensor.data.copy_(master)  # a graph may still need the parameter
+            for tensor in (self._parameters[name], *duplicates):
+                targets.append(_shards.local(tensor).data)  # a graph may still need the parameter
+                sources.append(_shards.local(master).data)
+        if targets:
+            torch._foreach_copy_(targets, sources)
 
     def follow_parameters(self) -> None:
         """Between steps, take over the script's changes of the parameters or of the state."""

@@ -33,7 +33,7 @@ def pause_at_exit() -> None:
 class Ranks:
     """The ranks of one site.
 
-    Methods are collective. Only a sum of device tensors involves the device.
+    Methods are collective. Only those with device tensors involve the device.
 
     Args:
         sites: Divides the default group, whose ranks must all call the constructor.
@@ -73,13 +73,12 @@ class Ranks:
             dist.all_reduce(values, group=self.group if values.is_cpu else self.device_group)
         return values
 
-    def move(self, tensor: torch.Tensor, source: int, target: int) -> None:
-        """Copy a tensor in host memory from one rank to another. Only these two take part."""
-        if source != target and tensor.numel() > 0:
-            if self.rank == source:
-                dist.send(tensor, self.members[target], self.group)
-            elif self.rank == target:
-                dist.recv(tensor, self.members[source], self.group)
+    def broadcast(self, values: torch.Tensor) -> torch.Tensor:
+        """Replace a tensor with that of the first rank, and return it."""
+        if self.size > 1:
+            group = self.group if values.is_cpu else self.device_group
+            dist.broadcast(values, self.members[0], group)
+        return values
 
 
 class _Call(NamedTuple):

@@ -72,6 +72,11 @@ class Replica:
             self.optimizer = optimizer
             self.masters = self._find_masters()
 
+    def reshard(self) -> None:
+        """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
+        if self.is_sharded:
+            _shards.reshard(self.module)
+
     def weights(self) -> Tensors:
         """Return each parameter's master weight, or else the parameter.
 

@@ -25,10 +25,18 @@ def uncopied(handle: Any) -> Any:
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """Return a view of this rank's shard, or the tensor itself if it is not sharded."""
-    if not hasattr(tensor, "to_local"):
-        return tensor
-    with torch.no_grad():  # with autograd, the result would be a new tensor
-        return cast(torch.Tensor, tensor.to_local())
+    return cast(torch.Tensor, getattr(tensor, "_local_tensor", tensor))
+
+
+def block_of(tensor: Any) -> tuple[range, ...]:
+    """Return the indices that this rank holds in each dimension of a tensor."""
+    block = [range(size) for size in tensor.shape]
+    for k, placement in enumerate(getattr(tensor, "placements", ())):
+        if placement.is_shard():
+            index = tensor.device_mesh.get_coordinate()[k]
+            size = -(-len(block[placement.dim]) // tensor.device_mesh.size(k))
+            block[placement.dim] = block[placement.dim][index * size : (index + 1) * size]
+    return tuple(block)
 
 
 def reshard(model: torch.nn.Module) -> None:

@@ -26,7 +26,6 @@ _UNEXPLAINED = 0.1  # of that too
 class _Report(NamedTuple):
     lrs: _Ranges
     edited: int | None  # a hash of the shared model, if the script has changed it
-    has_missed_edit: bool
     samples: torch.Tensor
 
 
@@ -37,17 +36,12 @@ class Comparison:
         collectives: Those of the script.
         replica: The parameters and their optimizer.
         checksums: Returns those of the shared model's tensors, if the method has one.
-
-    Attributes:
-        is_edited: Whether the script has changed the shared model since the last report.
-        has_missed_edit: Whether a site has taken an edit for an update. All learn it in one step.
     """
 
     def __init__(
         self, collectives: Collectives, replica: Replica, checksums: Callable[[], dict[str, int]]
     ) -> None:
-        self.is_edited = False
-        self.has_missed_edit = False
+        self._is_edited = False  # the script has changed the shared model since the last report
         self._collectives = collectives
         self._replica = replica
         self._checksums = checksums
@@ -58,17 +52,18 @@ class Comparison:
         self._distance = 0.0
         self._limit = _FAR
 
-    def after_step(self, step: int, has_missed_edit: bool) -> None:
+    def after_step(self, step: int, is_edited: bool) -> None:
         """Now and then, read the previous reports and send the next."""
+        self._is_edited |= is_edited
         self._lrs.append(learning_rates(self._replica.optimizer))
         if step % INTERVAL:
             return
         self._compare(step - INTERVAL)
         lrs = [[min(group), max(group)] for group in zip(*self._lrs)]
-        edited = hash(tuple(self._checksums().values())) if self.is_edited else None
-        self.is_edited = False
-        self._sent = _Report(lrs, edited, has_missed_edit, self._sample())
-        self._reports.post([lrs, edited, has_missed_edit], pack([self._sent.samples]))
+        edited = hash(tuple(self._checksums().values())) if self._is_edited else None
+        self._is_edited = False
+        self._sent = _Report(lrs, edited, self._sample())
+        self._reports.post([lrs, edited], pack([self._sent.samples]))
 
     def finish(self, distance: float) -> None:
         """Raise ConfigError if the shared models differ, or warn if the weights are far apart."""
@@ -97,8 +92,7 @@ class Comparison:
             return
         samples = [own.samples]
         edits = {own.edited}
-        self.has_missed_edit = own.has_missed_edit
-        for peer, ((lrs, edited, has_missed_edit), payload) in self._reports.receive().items():
+        for peer, ((lrs, edited), payload) in self._reports.receive().items():
             if not _overlap(own.lrs, lrs):
                 raise Error(
                     f"up to step {step}, this site had learning rates in the ranges {own.lrs}, but "
@@ -107,7 +101,6 @@ class Comparison:
                     "depends on"
                 )
             edits.add(edited)
-            self.has_missed_edit |= has_missed_edit
             samples.append(torch.empty_like(own.samples))
             unpack(payload, samples[-1:])
         if len(edits) > 1:

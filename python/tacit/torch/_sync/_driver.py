@@ -11,16 +11,18 @@ import torch
 from ..._errors import Error, PeerLostError, TimeoutError, warn
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import Session
+from .._device import _staging
+from .._device._kernels import MAX_THREADS
 from .._device._stopwatch import Stopwatch
 from .._job._collectives import Collectives
 from .._replica import _shards
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica, find_unused
-from ._local import Holding
-from ._model import SiteModel
+from ._loads import Loads
+from ._model import Lookahead, SiteModel, check_layout
 from ._snapshot import Snapshot
 
-_MAX_THREADS = 8  # a pass over the parameters is limited by memory bandwidth
+_STALL_S = 10  # of waiting for a round, after which a peer in a collective counts as its cause
 
 
 class Circumstances(NamedTuple):
@@ -43,10 +45,12 @@ class Driver:
         collectives: Those of the script, which may keep another site from taking its step.
         method: The properties of the job's method.
         circumstances: Those of the session.
+        loads: Those of the script.
 
     Attributes:
         session: Only started on the site's first rank.
-        model: The tensors, and any state that belongs to them.
+        model: The tensors.
+        lookahead: Their state, if the method has a shared model.
         precedes_optimizer: Whether the session's step begins before the optimizer's.
     """
 
@@ -57,6 +61,7 @@ class Driver:
         collectives: Collectives,
         method: MethodFlag,
         circumstances: Circumstances,
+        loads: Loads,
     ) -> None:
         settings = collectives.network.settings
         self.session = Session(
@@ -67,7 +72,7 @@ class Driver:
             timeout_s=collectives.timeout_s,
             adaptive_optimizer=replica.is_adaptive,
             embeddings=replica.embeddings,
-            threads=min(torch.get_num_threads(), _MAX_THREADS),
+            threads=min(torch.get_num_threads(), MAX_THREADS),
         )
         self.session._set(
             {
@@ -80,15 +85,25 @@ class Driver:
         self._replica = replica
         self._ranks = ranks
         self._collectives = collectives
-        looks_ahead = MethodFlag.LOOKAHEAD in method
-        self.model = SiteModel(replica, ranks, looks_ahead, collectives.network.state_location)
+        check_layout(replica.module, ranks)
+        for tensor in replica.weights().values():  # only some may be offloaded
+            _staging.reserve(_shards.local(tensor).device)
+        self.lookahead: Lookahead | None = None
+        if MethodFlag.LOOKAHEAD in method:
+            network = collectives.network
+            self.lookahead = Lookahead(
+                replica, ranks, loads, len(network.sites), network.state_location
+            )
+        self.model = SiteModel(replica, ranks, self.lookahead)
         self._stopwatch = Stopwatch(self.model.device)
         self._loss = math.nan
         self._is_updating = False  # the session awaits the optimizer's step
         self._unmeasured_s = circumstances.step_s
+        self._call_begin_s = 0.0
         self._waited_s = 0.0  # as of this session's last call
         self._lead(self._start)
-        self.model.show(Holding.OWN)
+        if self.lookahead:
+            self.lookahead.edits.after_reset()
         self._stopwatch.start()
 
     def before_step(self, loss: float) -> StepFlag | None:
@@ -104,7 +119,8 @@ class Driver:
         missing = [p for p in parameters if p.grad is None or not is_valid]
         frozen = [p for p in parameters if p.grad is None and not p.requires_grad]
         flags = self._lead(lambda: self._begin_step(is_valid))
-        self.model.show(Holding.OWN)
+        if self.lookahead:
+            self.lookahead.edits.after_reset()
         self._stopwatch.start()
         if flags is None:
             self._replica.drop_gradients()
@@ -115,23 +131,24 @@ class Driver:
             self._replica.drop_gradients(missing)
         return flags
 
-    def after_step(self, shows_shared: bool = False) -> None:
-        """Apply the round that is due, and send the next one.
-
-        If the method has a shared model, leave that in the weights, or else the site's own.
-        """
+    def after_step(self) -> bool:
+        """Apply the round that is due, and send the next one. Return whether there were edits."""
         self.model.check_replicas()
         weight_decays = self.model.weight_decays()
         self.model.refresh()
-        if self.model.state:
-            self.model.state.shows_shared = shows_shared
+        lookahead = self.lookahead
+        is_edited = lookahead is not None and lookahead.edits.commit()
         try:
             flags = self._lead(lambda: self._end_step(weight_decays))
         finally:  # after a failure, the script may yet save the weights
-            self.model.show(Holding.SHARED if shows_shared else Holding.OWN)
-        self._stopwatch.start()
+            self._stopwatch.start()  # so that the plan charges a pass without a round to its step
+            if lookahead:
+                if lookahead.passes.has_committed:
+                    lookahead.edits.begin()
+                lookahead.edits.after_step()
         if StepFlag.RESTORED in flags:
             self._replica.masters.reset_optimizer()
+        return is_edited
 
     def load_average(self) -> None:
         """Replace the weights with their average. The caller must restore them before a step."""
@@ -160,7 +177,7 @@ class Driver:
 
     def _call[Result](self, function: Callable[[], Result]) -> Result:
         """Count a function's waits, and explain its errors."""
-        begin_s = self.model.idle_clock()
+        self._call_begin_s = self.model.idle_clock()
         try:
             return function()
         except Error as error:
@@ -173,7 +190,7 @@ class Driver:
                 message += ". The limit is the timeout of DDP's process group"
             raise type(error)(message) from error.__cause__
         finally:
-            self._collectives.waits.rounds_s += max(0, self.model.idle_clock() - begin_s)
+            self._collectives.waits.rounds_s += max(0, self.model.idle_clock() - self._call_begin_s)
             self._waited_s = self._collectives.waits.total_s
 
     def _start(self) -> None:
@@ -207,7 +224,7 @@ class Driver:
 
     def _on_wait(self) -> None:
         self.model.keep_alive()
-        self._collectives.check()
+        self._collectives.check(is_stalled=self.model.idle_clock() > self._call_begin_s + _STALL_S)
 
 
 def _in_terms_of_sites(message: str) -> str:

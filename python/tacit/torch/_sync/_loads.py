@@ -4,12 +4,19 @@ import contextlib
 import enum
 import math
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import torch
 
 from ._sampler import Sampler
 
-_USUAL_LOAD_STEPS = 8  # a more frequent load is a part of the training rule
+
+class Load(enum.IntEnum):
+    """What the loads since the previous step amount to."""
+
+    NONE = 0  # or other weights have come and gone
+    RELOAD = 1  # of the current weights
+    RETURN = 2  # other weights have stayed
 
 
 class _Overwritten(enum.Enum):
@@ -20,56 +27,86 @@ class _Overwritten(enum.Enum):
     OTHER_WEIGHTS = enum.auto()
 
 
+class _Change(NamedTuple):
+    before: torch.Tensor
+    after: torch.Tensor
+
+
 class Loads:
-    """Follows the calls of `load_state_dict` by samples of the weights. Does not communicate."""
+    """Follows the calls of `load_state_dict` by samples of the weights. Does not communicate.
+
+    Attributes:
+        kind: As of the last call of `resolve`.
+        was_idle: Whether the last load has changed nothing.
+    """
 
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler
         self._overwritten = _Overwritten.NOTHING
-        self._loaded_step = -math.inf
+        self.kind = Load.NONE
+        self.was_idle = False
+        self._has_reloaded = False
         self._initial = sampler.weights()
         self._trained = self._initial
         self._replaced = self._initial  # by the first load since the latest step
+        self._before_load = self._initial
+        self._change: _Change | None = None  # by the loads that have not been undone
 
     def before_load(self, show_shared: Callable[[], None]) -> None:
         """Call `show_shared`. The trained weights may be those from before or after that."""
         is_as_trained = self._is_as_trained()
         show_shared()
+        self._before_load = self._sampler.weights()
         if self._overwritten == _Overwritten.NOTHING:
-            self._replaced = self._sampler.weights()
+            self._replaced = self._before_load
         if is_as_trained or self._is_as_trained():
             self._overwritten = _Overwritten.TRAINED_WEIGHTS
         else:
             self._overwritten = _Overwritten.OTHER_WEIGHTS
+
+    def after_load(self) -> None:
+        loaded = self._sampler.weights()
+        self.was_idle = _distance(loaded, self._before_load) == 0
+        if self.was_idle:
+            self._has_reloaded |= self._change is None
+        elif self._change is None:
+            self._change = _Change(self._before_load, loaded)
+        elif _distance(loaded, self._change.before) == 0:
+            self._change = None
+        else:
+            self._change = self._change._replace(after=loaded)
+
+    def resolve(self) -> None:
+        """Before training continues, find out whether the loaded weights have stayed."""
+        self.kind = Load.RELOAD if self._has_reloaded else Load.NONE
+        if self._change is not None:
+            now = self._sampler.weights()
+            if _distance(now, self._change.after) < _distance(now, self._change.before):
+                self.kind = Load.RETURN
 
     def accept_as_trained(self) -> None:
         self._trained = self._sampler.weights()
 
     def after_step(self) -> None:
         self._overwritten = _Overwritten.NOTHING
+        self._has_reloaded = False
+        self._change = None
+        self.kind = Load.NONE
         self.accept_as_trained()
 
     @contextlib.contextmanager
     def ignored(self) -> Iterator[None]:
         """Forget the loads in a block whose end restores the weights."""
-        before = self._overwritten
+        before = self._overwritten, self._has_reloaded, self._change
         try:
             yield
         finally:
-            self._overwritten = before
+            self._overwritten, self._has_reloaded, self._change = before
 
     def have_replaced_weights(self) -> bool:
         if self._overwritten == _Overwritten.OTHER_WEIGHTS:
             return not self._is_as_trained()
         return self._overwritten == _Overwritten.TRAINED_WEIGHTS
-
-    def take_rollback(self, step: int) -> bool:
-        """Return whether the script has returned to a checkpoint, unlike in most steps."""
-        if self._overwritten != _Overwritten.TRAINED_WEIGHTS:
-            return False
-        is_unusual = step > self._loaded_step + _USUAL_LOAD_STEPS
-        self._loaded_step = step
-        return is_unusual
 
     def final_samples(self) -> list[torch.Tensor]:
         """Return the initial weights, those after the last step, and those before any load."""
@@ -81,3 +118,10 @@ class Loads:
 
     def _is_as_trained(self) -> bool:
         return torch.equal(self._sampler.weights().to(self._trained), self._trained)
+
+
+def _distance(samples: torch.Tensor, others: torch.Tensor) -> float:
+    """The script may have converted or moved the model in between."""
+    if samples.shape != others.shape or samples.is_meta or others.is_meta:
+        return math.inf
+    return float((samples.cpu().double() - others.cpu().double()).norm())

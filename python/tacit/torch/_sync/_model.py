@@ -2,30 +2,50 @@
 
 import ctypes
 import time
+import zlib
 from collections.abc import Callable
 from ctypes import _Pointer as Pointer
 from typing import Any
 
 import torch
 
-from ..._errors import ConfigError, warn
+from ..._errors import ConfigError
 from ..._ffi import _arrays, _callbacks
-from ..._ffi._callbacks import Buffer, Pass, PassKind, Range, deferring_signals
+from ..._ffi._callbacks import Buffer, Pass, Range
 from ..._ffi._native import Role
 from ..._session import Session
 from .._device import _staging, _streams
 from .._device._stopwatch import Stopwatch
-from .._device._update import Update
 from .._replica import _shards
 from .._replica._checksums import checksum
 from .._replica._decay import WeightDecay
-from .._replica._flat import FlatView, gather, part, pieces, scatter
+from .._replica._flat import FlatView
 from .._replica._ranks import Leader, Ranks
 from .._replica._replica import Replica, Tensors
-from ._local import Holding
-from ._padding import Padding
-from ._placement import missing_bytes
-from ._sharded import ShardedState
+from ._edits import Edits
+from ._loads import Loads
+from ._passes import Passes, Request
+from ._state import State
+
+
+class Lookahead:
+    """What a rank keeps for a method with a shared model. The constructor is collective.
+
+    Args:
+        replica: The parameters and their optimizer.
+        ranks: Those of the site.
+        loads: Those of the script.
+        sites: Their number.
+        location: That of the state; see `Placement`.
+    """
+
+    def __init__(
+        self, replica: Replica, ranks: Ranks, loads: Loads, sites: int, location: str | None
+    ) -> None:
+        self.state = State(replica, ranks, sites, location)
+        self.edits = Edits(self.state, replica, ranks, loads)
+        self.passes = Passes(self.state, self.edits.overwrites, replica, ranks)
+        self.decay = WeightDecay(replica, warns=ranks.rank == 0)
 
 
 class SiteModel:
@@ -36,45 +56,22 @@ class SiteModel:
     Args:
         replica: The parameters and their optimizer.
         ranks: Those of the site.
-        looks_ahead: Whether the method has a shared model, which a `ShardedState` then keeps.
-        location: That of this state: "device", "host", or None for the device if it fits.
-
-    Attributes:
-        state: That state, if any.
-        is_offloaded: Whether it is in host memory, because of `location` or a lack of memory.
+        lookahead: If the method has a shared model. The session then accesses that instead of
+            the weights.
     """
 
-    def __init__(
-        self, replica: Replica, ranks: Ranks, looks_ahead: bool, location: str | None = None
-    ) -> None:
-        _check_layout(replica.module, ranks)
+    def __init__(self, replica: Replica, ranks: Ranks, lookahead: Lookahead | None) -> None:
         self.device = _shards.local(next(iter(replica.weights().values()))).device
-        for tensor in replica.weights().values():  # only some may be offloaded
-            _staging.reserve(_shards.local(tensor).device)
+        self.lookahead = lookahead
         self._replica = replica
         self._ranks = ranks
-        self._padding = Padding(replica.parameters if looks_ahead else {})
-        self._bound_names = list(self._padding.insert(replica.parameters))
         self._leader = Leader(ranks)
         self._views: dict[Role, FlatView] = {}  # of the tensors that this `serve` has accessed
-        self._weights = self._flatten(replica.weights())  # the last view
         self._session: Session | None = None
         self._dtypes: list[torch.dtype] = []  # of the weights, as the session knows them
         self._has_stepped = False
         self._busy_s = 0.0
         self._since_access = Stopwatch(self.device)  # by the script or the session
-        self._decay: WeightDecay | None = None
-        self.state: ShardedState | None = None
-        self.is_offloaded = looks_ahead and self._must_offload(location)
-        if looks_ahead:
-            names = self._bound_names
-            self._decay = WeightDecay(replica, warns=ranks.rank == 0)
-            self.state = ShardedState(
-                self._weights,
-                ranks,
-                self.device.type != "cpu" and not self.is_offloaded,
-                lambda indices: replica.row_moments(names[index] for index in indices),
-            )
 
     @torch.no_grad()
     def serve[Result](self, function: Callable[[], Result]) -> Result:
@@ -96,9 +93,9 @@ class SiteModel:
 
     def weight_decays(self) -> list[float]:
         """After a step, return the argument of `Session.set_weight_decay`."""
-        fractions = self._decay.after_step() if self._decay else {}
+        fractions = self.lookahead.decay.after_step() if self.lookahead else {}
         lr = self._replica.lr if fractions else 0
-        return [fractions.get(name, 0) / lr if lr else 0 for name in self._bound_names]
+        return [fractions.get(name, 0) / lr if lr else 0 for name in self._replica.parameters]
 
     def check_replicas(self) -> None:
         """After a step, raise ConfigError if the ranks do not train one model."""
@@ -113,42 +110,24 @@ class SiteModel:
                 "compute the same update, or each rank must be a site (--ranks-per-site 1)"
             )
 
-    def commit_edits(self, is_load: bool) -> bool:
-        """After a step, call `ShardedState.commit_edits`."""
-        return self.state is not None and self.state.commit_edits(self._current_weights(), is_load)
-
-    def show(self, holding: Holding) -> None:
-        """Write the shared model or the site's own to the weights. Any rank may call this alone."""
-        if self.state is None or self.state.local.holding == holding:
-            return
-        local = self.state.local
-        if local.holding == Holding.SHARED:
-            self._replica.masters.follow_parameters()
-        self._rewrite(local.show_own if holding == Holding.OWN else local.show_shared)
-
-    def find_overwrites(self) -> None:
-        """Call `LocalState.find_overwrites`. Any rank may call this alone."""
-        if self.state is not None and self.state.local.holding == Holding.OWN:
-            self._replica.masters.follow_parameters()
-            self._rewrite(self.state.local.find_overwrites)
-
-    def versions(self) -> list[int]:
-        """Return each tensor's count of in-place operations. Any rank may call this alone."""
-        return [one._version for one in self._padding.insert(self._replica.weights()).values()]
-
     def checksums(self) -> dict[str, int]:
         """Return those of this rank's part of the shared model. Any rank may call this alone."""
-        return dict(zip(self._bound_names, self.state.local.checksums())) if self.state else {}
+        return self.lookahead.state.tensor_checksums() if self.lookahead else {}
 
     # The following methods are for the first rank, within `serve`.
 
     def attach(self, session: Session) -> None:
         """Bind the tensors to a session that has not started."""
         self._session = session
-        storage = _Storage(self) if self.state is None else _PassStorage(self)
+        storage = _Storage(self) if self.lookahead is None else _PassStorage(self)
+        if self.lookahead:
+            layout = self.lookahead.state.layout
+            cuts = "\n".join(str(span.start) for span in layout.spans[1:])
+            orders = zlib.crc32(repr(layout.orders).encode())
+            session._set({"segments": cuts, "require.memory format of the parameters": orders})
         session._set_storage(_callbacks.Storage(storage))
         self._declare_weights()
-        _declare(session, Role.GRADIENTS, self._padding.insert(self._replica.parameters))
+        _declare(session, Role.GRADIENTS, self._replica.parameters)
 
     def keep_alive(self) -> None:
         """Keep the other ranks from timing out during a long wait."""
@@ -179,91 +158,42 @@ class SiteModel:
         dtypes = [tensor.dtype for tensor in weights.values()]
         if self._session is not None and dtypes != self._dtypes:
             self._dtypes = dtypes
-            padded = self._padding.insert(weights)
-            _declare(self._session, Role.PARAMETERS, padded, is_rounded=self.state is None)
+            _declare(self._session, Role.PARAMETERS, weights, is_rounded=self.lookahead is None)
 
     # The following methods run on all ranks.
 
     def _read(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
-        _gather(self._bound_view(role), span, values)
+        if role == Role.PARAMETERS and self.lookahead:
+            self.lookahead.state.gather(span, values, self.lookahead.state.shared)
+        else:
+            self._view(role).read(span, values)
 
     def _write(self, role: Role, span: range, values: torch.Tensor | None = None) -> None:
-        _scatter(values, span, self._bound_view(role))
+        if role == Role.PARAMETERS and self.lookahead:
+            self.lookahead.state.set_shared(span, values)
+        else:
+            self._view(role).write(span, values)
 
-    def _bound_view(self, role: Role) -> FlatView:
-        """Return what the session accesses in place of the bound tensors."""
-        if role == Role.PARAMETERS and self.state is not None:
-            return self._weights.over(self.state.local.shared)
-        return self._view(role)
-
-    def _run_pass(self, kind: PassKind, update: Update) -> tuple[torch.Tensor | None, float]:
-        """Return the result of `ShardedState.run`, and `tacit_pass.queued_s`."""
-        assert self.state is not None
-        stopwatch = Stopwatch(self.device)
-        sums = self.state.run(kind, update, self._view(Role.PARAMETERS))
-        is_timed = kind in (PassKind.SEND, PassKind.APPLY)
-        return sums, stopwatch.await_device() if is_timed else 0
+    def _run_pass(self, request: Request, source: Pass | None = None) -> None:
+        assert self.lookahead is not None
+        self.lookahead.passes.run(request, source)
 
     def _checksum(self, span: range) -> int:
-        assert self.state is not None
-        return self.state.checksum(self._weights, span)
+        assert self.lookahead is not None
+        return self.lookahead.state.checksum(span)
 
     def _view(self, role: Role) -> FlatView:
-        if not self._views:
-            _shards.reshard(self._replica.module)
-        if role in self._views:
-            return self._views[role]
-        if role == Role.GRADIENTS:
-            view = self._flatten(self._replica.gradients())
-        else:
-            view = self._current_weights()
-        self._views[role] = view
-        return view
-
-    def _rewrite(self, function: Callable[[FlatView], None]) -> None:
-        """Let the local state change the weights, unless the script has resized or freed them."""
-        assert self.state is not None
-        view = self._current_weights()
-        if view.span != self.state.local.written.span or view.device.type == "meta":
-            return
-        before = self.state.local.holding
-        with deferring_signals():
-            function(view)
-            if self.state.local.holding != before:
-                self._replica.masters.copy_to_parameters()
-                torch.clear_autocast_cache()
-                if self._replica.is_sharded:
-                    _shards.reshard(self._replica.module)
-
-    def _current_weights(self) -> FlatView:
-        weights = self._replica.weights()
-        if not self._weights.is_of(self._padding.insert(weights).values()):
-            self._weights = self._flatten(weights)
-        return self._weights
-
-    def _must_offload(self, location: str | None) -> bool:
-        size = ShardedState.max_bytes(self._weights, self._ranks)
-        missing = 0 if location else missing_bytes(self._replica, self.device, size)
-        missing, is_forced = map(max, zip(*self._ranks.gather((missing, location == "host"))))
-        if missing and not is_forced and self._ranks.rank == 0:
-            moved_gb = (
-                2 * sum(_shards.local(p).nbytes for p in self._replica.weights().values()) / 1e9
-            )
-            warn(
-                f"{self.device} lacks {missing / 1e9:.2g} GB for the state of `auto`, so this site "
-                f"keeps it in host memory. Each round then moves {moved_gb:.2g} GB per rank to the "
-                "host and back, and compresses on the CPU, so rounds will be less frequent. A "
-                "smaller batch with gradient accumulation avoids that; see also --state-location"
-            )
-        return bool(missing or is_forced)
+        if role not in self._views:
+            replica = self._replica
+            replica.reshard()
+            tensors = replica.gradients() if role == Role.GRADIENTS else replica.weights()
+            self._views[role] = FlatView(tensors.values(), self._ranks)
+        return self._views[role]
 
     def _release_views(self) -> None:
         if Role.PARAMETERS in self._views:
             self._replica.masters.copy_to_parameters()
         self._views.clear()
-
-    def _flatten(self, tensors: Tensors) -> FlatView:
-        return FlatView(self._padding.insert(tensors).values(), self._ranks)
 
 
 class _Storage:
@@ -290,15 +220,7 @@ class _PassStorage(_Storage):
     """Implements `tacit_storage` for a method with lookahead."""
 
     def run_pass(self, pointer: Pointer[Pass]) -> None:
-        source = pointer[0]
-        assert self._model.state is not None
-        source.is_overwritten = source.kind == PassKind.SEND and self._model.state.overwrites_mean
-        sums, source.queued_s = self._model.call(
-            SiteModel._run_pass, PassKind(source.kind), Update.view_of(source)
-        )
-        if sums is not None:
-            source.squared_norm = float(sums[0])
-            ctypes.memmove(source.samples, sums[1:].data_ptr(), sums[1:].nbytes)
+        self._model.call(SiteModel._run_pass, Request.of(pointer[0]), source=pointer[0])
 
     def checksum(self, first: int, size: int, result: Pointer[ctypes.c_ulonglong]) -> None:
         result[0] = self._model.call(SiteModel._checksum, range(first, first + size))
@@ -313,21 +235,8 @@ def _declare(session: Session, role: Role, tensors: Tensors, is_rounded: bool = 
     session._bind_tensors(role, declared, 0)
 
 
-def _gather(view: FlatView, whole: range, vector: torch.Tensor | None) -> None:
-    """Copy a range of tensors to a vector in the host memory of rank 0."""
-    for span in pieces(whole):
-        rows = gather([view], [span], 0)
-        if rows is not None and vector is not None:
-            _staging.copy(part(vector, whole, span), rows[0])
-
-
-def _scatter(vector: torch.Tensor | None, whole: range, view: FlatView) -> None:
-    """Invert `_gather`."""
-    for span in pieces(whole):
-        scatter([view], [span], 0, None if vector is None else [part(vector, whole, span)])
-
-
-def _check_layout(model: torch.nn.Module, ranks: Ranks) -> None:
+def check_layout(model: torch.nn.Module, ranks: Ranks) -> None:
+    """Raise ConfigError unless the ranks hold one model, replicated or sharded. Collective."""
     parameters: dict[str, Any] = dict(model.named_parameters())
     if not ranks.agree([(name, p.shape, p.requires_grad) for name, p in parameters.items()]):
         raise ConfigError(

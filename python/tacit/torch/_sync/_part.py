@@ -3,11 +3,11 @@
 import contextlib
 import enum
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 import torch
 
-from ..._errors import ConfigError
+from ..._errors import ConfigError, warn
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import method_flags
 from .._job._collectives import Collectives
@@ -15,9 +15,8 @@ from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from ._comparison import Comparison, compare_final_weights
 from ._driver import Circumstances, Driver
-from ._exchange import Exchange
+from ._edits import Edits, Phase
 from ._loads import Loads
-from ._reports import INTERVAL
 from ._sampler import Sampler
 from ._snapshot import Snapshot
 
@@ -25,6 +24,8 @@ UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
     "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
 )
+_MAX_LAG = 0.5  # of the distance that the shared model has covered
+_MIN_JUDGED_STEPS = 20  # a shorter run is a test, or a fraction of a longer one
 _SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
 
 
@@ -41,9 +42,7 @@ class Part:
     """Has its own session, so that a round never changes weights that another loss still needs.
 
     If the method has a shared model, the parameters are the site's own only from a training pass
-    until the optimizer's step. If any site keeps its state in host memory, that exchange would take
-    too long, and they become the shared model only when the script evaluates, saves or loads,
-    unless it turns out to edit them.
+    until the optimizer's step; see `Edits`.
 
     All ranks of the job call each method together, unless noted.
 
@@ -74,18 +73,29 @@ class Part:
         self._sampler = Sampler(list(replica.parameters.values()))
         self._loads = Loads(self._sampler)
         self._gradients = self._sampler.gradients()  # of the latest step
-        self._driver = Driver(replica, ranks, collectives, self.method, circumstances)
-        self._exchange: Exchange | None = None  # not while `auto` averages gradients
+        self._driver = Driver(replica, ranks, collectives, self.method, circumstances, self._loads)
+        self._is_updating = False  # within the optimizer's step
         self._comparison: Comparison | None = None
         if ranks.rank == 0:
             self._comparison = Comparison(collectives, replica, self._driver.model.checksums)
         if not self._driver.precedes_optimizer:
-            self._begin_exchange()
+            self._end_synchronous_training()
 
     @property
     def has_shared_model(self) -> bool:
         """Whether the sites take their own steps, and return to a shared model after each."""
-        return self._exchange is not None
+        return self._edits is not None
+
+    @property
+    def _edits(self) -> Edits | None:
+        lookahead = self._driver.lookahead
+        is_active = lookahead is not None and lookahead.edits.phase != Phase.SYNCHRONOUS
+        return lookahead.edits if lookahead and is_active else None
+
+    @property
+    def has_own_gradients(self) -> bool:
+        """Whether there are gradients for a step, which the other sites do not have."""
+        return self.stage in (Stage.COMPUTED, Stage.BEGUN)
 
     @property
     def needs_gradients(self) -> bool:
@@ -94,20 +104,32 @@ class Part:
 
     def before_forward(self, module: torch.nn.Module) -> None:
         """Any rank may call this alone, like the next three."""
-        if self._exchange:
-            self._exchange.before_forward(module)
+        if self._edits:
+            self._edits.before_forward(module)
 
     def before_backward(self) -> None:
-        if self._exchange:
-            self._exchange.before_backward()
+        if self._edits:
+            self._edits.before_backward()
 
     def before_access(self) -> None:
         """Show the shared model, if there is one."""
-        if self._exchange:
-            self._exchange.show_shared()
+        if self._edits:
+            self._edits.show_shared()
 
-    def before_load(self) -> None:
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
         self._loads.before_load(self.before_access)
+        with contextlib.ExitStack() as stack:
+            if self._edits:
+                stack.enter_context(self._edits.ignoring_operations(lambda: self._loads.was_idle))
+            yield
+            self._loads.after_load()
+
+    def freeze(self, ids: Collection[int]) -> None:
+        """Keep late updates away from parameters that are no longer trained."""
+        if self._edits:
+            parameters = enumerate(self.replica.parameters.values())
+            self._edits.freeze(index for index, parameter in parameters if id(parameter) in ids)
 
     def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
         """Average the gradients if the site has just done so, and the method requires it."""
@@ -117,16 +139,18 @@ class Part:
             self.stage = Stage.COMPUTED
         if is_reduced and self._driver.precedes_optimizer and self.stage != Stage.BEGUN:
             self._begin_step()
-        if self._exchange:
-            self._exchange.after_backward(is_reduced)
+        if self._edits:
+            self._edits.after_backward(is_reduced)
 
-    def before_step(self) -> None:
-        if self._exchange:
-            self._exchange.before_step()
+    def before_step(self, awaits_closure: bool = False) -> None:
+        self._is_updating = True
+        if self._edits:
+            self._edits.before_step(awaits_closure)
 
     def cancel_step(self) -> None:
-        if self._exchange:
-            self._exchange.cancel_step()
+        self._is_updating = False
+        if self._edits:
+            self._edits.cancel_step()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         self._gradients = self._sampler.gradients()
@@ -134,21 +158,15 @@ class Part:
         self.replica.follow(optimizer)
         if self.stage == Stage.COMPUTED:
             self._driver.before_step(self._take_loss())
-        model = self._driver.model
-        if self._exchange is None:
-            self._driver.after_step()
-            if model.state and model.state.has_committed:
-                self._begin_exchange()
-        else:
-            if model.commit_edits(self._loads.take_rollback(self.steps)) and self._comparison:
-                self._comparison.is_edited = True
-            self._driver.after_step(shows_shared=self._exchange.is_eager)
-            self._driver.precedes_optimizer = False  # `auto` never returns to synchronous training
+        self._is_updating = False
+        had_shared_model = self.has_shared_model
+        is_edited = self._driver.after_step()
+        if had_shared_model:  # `auto` never returns to synchronous training
+            self._driver.precedes_optimizer = False
         self.stage = Stage.IDLE
         self.steps += 1
-        self._compare_sites()
-        if self._exchange:
-            self._exchange.after_step()
+        if self._comparison:
+            self._comparison.after_step(self.steps, is_edited)
         self._loads.after_step()
 
     def after_idle_step(self, is_wrapped: bool) -> None:
@@ -156,8 +174,9 @@ class Part:
 
         If the script has dropped the DDP wrapper, any step is its own business, as with DDP.
         """
-        if self._exchange and is_wrapped:
-            self._exchange.after_step()
+        self._is_updating = False
+        if self._edits and is_wrapped:
+            self._edits.after_idle_step()
         new = self._sampler.gradients().float()
         if not new.any():
             return
@@ -174,19 +193,21 @@ class Part:
         elif self.stage == Stage.BEGUN:
             raise ConfigError("averaged_model() cannot begin between backward() and its step")
         self.before_access()
-        own = Snapshot(self.replica)
-        try:
+        with contextlib.ExitStack() as stack:
+            if self._edits:
+                stack.enter_context(self._edits.ignoring_operations())
+            stack.callback(Snapshot(self.replica).restore)
+            stack.callback(self.before_access)  # after a pass in the block
             if MethodFlag.LOOKAHEAD not in self.method:
                 self._driver.load_average()
             with self._loads.ignored():
                 yield
-        finally:
-            self.before_access()  # after a pass in the block
-            own.restore()
 
     def finish(self) -> float:
         """Return how far the sites' final weights are apart, as `compare_final_weights` does."""
+        self.cancel_step()  # the script may have caught an exception of its optimizer
         self.before_access()
+        self._warn_if_lagging()
         distance = compare_final_weights(self._collectives, self._loads.final_samples())
         if self._comparison:
             self._comparison.finish(distance)
@@ -194,16 +215,15 @@ class Part:
 
     def was_replaced(self) -> bool:
         """Return whether a load has made the method's state obsolete. Does not communicate."""
-        is_edit = self._exchange is not None
-        return not is_edit and self._loads.have_replaced_weights()
+        return not self.has_shared_model and self._loads.have_replaced_weights()
 
     def before_save(self) -> None:
         """Show the shared model, or else warn if the weights are unlike the other sites'.
 
         Any rank may call this alone.
         """
-        if self._exchange:
-            self._exchange.show_shared()
+        if self._edits:
+            self._edits.show_shared()
         elif self._comparison:
             self._comparison.warn_if_far()
 
@@ -233,13 +253,18 @@ class Part:
         if self._comparison:
             self._comparison.close()
 
-    def _compare_sites(self) -> None:
-        """After a step, exchange any reports, and make edits exact if a site has missed one."""
-        exchange, comparison = self._exchange, self._comparison
-        if comparison:
-            comparison.after_step(self.steps, bool(exchange and exchange.has_missed_edit))
-        if exchange and not exchange.is_eager and self.steps % INTERVAL == 0:
-            exchange.is_eager = any(self._ranks.gather(comparison and comparison.has_missed_edit))
+    def _warn_if_lagging(self) -> None:
+        """The mean of the sites' unsent updates is shortest if they are independent."""
+        network = self._collectives.network
+        lookahead = self._driver.lookahead
+        if lookahead is None or network.rank > 0 or self.steps < _MIN_JUDGED_STEPS:
+            return
+        if lookahead.state.lag() / math.sqrt(len(network.sites)) > _MAX_LAG:
+            warn(
+                "a large part of this run's updates has not been sent, so the final model may be "
+                "much worse than the logged loss says. Evaluate the saved model. To close the gap, "
+                "train for more steps, let the learning rate decay to zero, or use a faster link"
+            )
 
     def _begin_step(self) -> None:
         self._collectives.clock += 1
@@ -253,13 +278,13 @@ class Part:
         is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
         self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
         if self.stage == Stage.BEGUN:
-            self._begin_exchange()
+            self._end_synchronous_training()
 
-    def _begin_exchange(self) -> None:
-        if MethodFlag.LOOKAHEAD in self.method and self._exchange is None:
-            self._exchange = Exchange(
-                self.replica, self._driver.model, self._collectives, self._sampler
-            )
+    def _end_synchronous_training(self) -> None:
+        if self._driver.lookahead:
+            self._driver.lookahead.edits.begin()
+            if self._is_updating:  # the backward pass is that of a closure
+                self.before_step()
 
     def _take_loss(self) -> float:
         """Return the site's mean loss: NaN if it is not needed, and infinity if not finite."""

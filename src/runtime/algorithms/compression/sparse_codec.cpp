@@ -29,7 +29,7 @@ class SparseCompressor final : public Compressor {
   void encode(int /*pass*/, const StepKeys& /*keys*/, const CodecInput& v, Bytes& out) override {
     const std::size_t size = v.input.size();
     out.resize(message_bytes(format_, size));
-    const MessageWriter writer(format_, {0, size}, out);
+    const MessageWriter writer(format_, Chunk{0, size}, out);
     for (std::size_t first = 0; first < size; first += format_.block_size()) {
       const ConstVec block = accumulate_input(v, first, std::min(format_.block_size(), size - first));
       if (v.residual.empty()) error_.assign(block.begin(), block.end());
@@ -38,7 +38,7 @@ class SparseCompressor final : public Compressor {
   }
 
   void decode(ByteView message, float weight, Vec sum) const override {
-    const MessageReader reader(message, {0, sum.size()});
+    const MessageReader reader(message, Chunk{0, sum.size()});
     reader.validate();
     reader.add_to(0, weight, buffer_of(sum));
   }
@@ -57,38 +57,77 @@ double gaussian_contraction(Format format) {
 
 }  // namespace
 
-Format format_within(std::size_t elements, double budget) {
-  const auto fits = [&](Format format) {
-    return 8 * static_cast<double>(message_bytes(format, elements)) <= budget * static_cast<double>(elements);
+Extent::Extent(Chunk range, std::span<const std::size_t> all_cuts) : range(range) {
+  const auto begin = std::ranges::upper_bound(all_cuts, range.offset);
+  cuts = {begin, std::lower_bound(begin, all_cuts.end(), range.offset + range.size)};
+}
+
+std::size_t message_bytes(Format format, const Extent& extent) {
+  std::size_t bytes = header_bytes;
+  extent.for_each_segment([&](Chunk segment) { bytes += format.bytes(segment.size); });
+  return bytes;
+}
+
+Format format_within(const Extent& extent, double budget) {
+  const std::size_t elements = extent.range.size;
+  const auto fits = [&](std::size_t bytes) {
+    return 8 * static_cast<double>(bytes) <= budget * static_cast<double>(elements);
   };
   Format format{1};
   // Bit planes are padded to 8 groups, so fewer groups would only need longer codes.
-  while (!fits(format) && format.group_size < Format::max_group_size && format.groups_in(elements) > 8)
-    ++format.group_size;
+  for (; format.group_size < Format::max_group_size && format.groups_in(elements) > 8; ++format.group_size) {
+    // Cuts only add bytes, and the first test is much faster.
+    if (fits(message_bytes(format, elements)) && fits(message_bytes(format, extent))) break;
+  }
   return format;
 }
 
-MessageReader::MessageReader(ByteView bytes, Chunk range)
-    : format_(read_header(bytes)), range_(range), bytes_(bytes) {
-  expect_bytes("sparse", bytes, message_bytes(format_, range.size));
+MessageReader::MessageReader(ByteView bytes, const Extent& extent)
+    : format_(read_header(bytes)), extent_(extent), bytes_(bytes) {
+  expect_bytes("sparse", bytes, message_bytes(format_, extent));
 }
 
 tacit_sparse_term MessageReader::term(float weight) const {
   void* const blocks = const_cast<std::byte*>(bytes_.data()) + header_bytes;
-  return {range_.offset, range_.size, format_.group_size, weight, blocks};
+  return {range().offset, range().size, format_.group_size, weight, blocks};
+}
+
+template <class Body>
+void MessageReader::for_each_term(float weight, const Body& body) const {
+  auto* blocks = static_cast<std::byte*>(term(weight).data);
+  extent_.for_each_segment([&](Chunk segment) {
+    body(tacit_sparse_term{segment.offset, segment.size, format_.group_size, weight, blocks});
+    blocks += format_.bytes(segment.size);
+  });
 }
 
 void MessageReader::validate() const {
   const std::size_t block_bytes = format_.bytes(format_.block_size());
-  for (std::size_t at = header_bytes; at < bytes_.size(); at += block_bytes) {
-    const auto scale = std::bit_cast<float>(std::uint32_t{load_value<std::uint16_t>(bytes_, at)} << 16);
-    expect_scale("sparse", scale);
-  }
+  for_each_term(1, [&](const tacit_sparse_term& term) {
+    const ByteView blocks(static_cast<const std::byte*>(term.data), format_.bytes(term.size));
+    for (std::size_t at = 0; at < blocks.size(); at += block_bytes)
+      expect_scale("sparse",
+                   std::bit_cast<float>(std::uint32_t{load_value<std::uint16_t>(blocks, at)} << 16));
+  });
 }
 
-MessageWriter::MessageWriter(Format format, Chunk range, std::span<std::byte> bytes)
-    : MessageReader(with_header(format, bytes), range), writable_(bytes) {
+void MessageReader::add_to(std::size_t first, float weight, Buffer sum) const {
+  for_each_term(weight, [&](const tacit_sparse_term& term) { kernels::add_blocks(term, first, sum); });
+}
+
+double MessageReader::estimate_squared_norm(float weight) const {
+  double sum = 0;
+  for_each_term(weight, [&](const tacit_sparse_term& term) { sum += kernels::estimate_squared_norm(term); });
+  return sum;
+}
+
+MessageWriter::MessageWriter(Format format, const Extent& extent, std::span<std::byte> bytes)
+    : MessageReader(with_header(format, bytes), extent), writable_(bytes) {
   clear();
+}
+
+void MessageWriter::encode(std::size_t first, Buffer values) const {
+  for_each_term(1, [&](const tacit_sparse_term& term) { kernels::encode_blocks(term, first, values); });
 }
 
 }  // namespace sparse

@@ -1,0 +1,68 @@
+"""Runs the passes of `auto` without a session or a link, to test and time them."""
+
+import ctypes
+
+import torch
+
+from ..._ffi._callbacks import Pass, PassKind, SparseTerm
+from .._device._table import Format
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from .._sync._loads import Loads
+from .._sync._model import Lookahead
+from .._sync._passes import Request
+from .._sync._sampler import Sampler
+
+
+class LoneSite:
+    """A site that receives its own messages from all other sites. Methods are collective.
+
+    Args:
+        module: The model, which the caller changes between `begin_step` and `end_step`.
+        ranks: Those of the site.
+        sites: Their number.
+        location: That of the state; see `Placement`.
+    """
+
+    def __init__(
+        self, module: torch.nn.Module, ranks: Ranks, sites: int = 2, location: str | None = "device"
+    ) -> None:
+        parameters = list(module.parameters())
+        replica = Replica([module], torch.optim.SGD(parameters), set(map(id, parameters)))
+        self.lookahead = Lookahead(replica, ranks, Loads(Sampler(parameters)), sites, location)
+        self._module = module
+        self._ranks = ranks
+        self._sites = sites
+        self._in_flight: tuple[torch.Tensor, Format] | None = None
+        self.lookahead.edits.begin()
+
+    def begin_step(self, micro_batches: int = 1) -> None:
+        edits = self.lookahead.edits
+        for _ in range(micro_batches):
+            edits.before_forward(self._module)
+            edits.before_backward()
+            edits.after_backward(is_reduced=True)
+        edits.before_step()
+
+    def end_step(self, layout: Format | None) -> torch.Tensor:
+        """Run a round if there is a format. Return its message, which only the first rank has."""
+        state = self.lookahead.state
+        size = state.table.offsets(layout).total if layout else 0
+        message = torch.zeros(size, dtype=torch.uint8, device="cpu")
+        self.lookahead.edits.commit()
+        if layout:
+            source = Pass(PassKind.SEND, factor=1, decay=1, lead=0.5, share=0.25, keep=0.5)
+            source.own = self._terms(message, layout, count=1)
+            source.own_count = 1
+            if self._in_flight:
+                source.mean = self._terms(*self._in_flight, count=self._sites)
+                source.mean_count = self._sites
+            self.lookahead.passes.run(Request.of(source), source if self._ranks.rank == 0 else None)
+            self._in_flight = message, layout
+        self.lookahead.edits.after_step()
+        return message
+
+    def _terms(self, message: torch.Tensor, layout: Format, count: int) -> ctypes.Array[SparseTerm]:
+        size = self.lookahead.state.layout.spans[-1].stop
+        term = SparseTerm(0, size, layout.group_size, 1 / count, message.data_ptr())
+        return (SparseTerm * count)(*count * [term])

@@ -1,0 +1,540 @@
+"""Decides which weights the script sees, and what its changes of them mean.
+
+docs/concepts/edits.md has the table of states that `Edits` implements.
+"""
+
+import collections
+import contextlib
+import enum
+import math
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
+
+import torch
+
+from .._device._table import rounded
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from ._limits import Limits
+from ._loads import Load, Loads
+from ._state import Holding, State
+
+_RECENT_ROUNDS = 64
+_RECURRING = 3  # edits in those rounds
+_USUAL_LOAD_STEPS = 8  # a more frequent load is a part of the training rule
+_FORWARD_CHECKS = 1, 2, 4, 32  # the steps that show which weights the forward pass changes
+_LARGE_FRACTION = 0.05  # of the model
+_TILE = 1024
+
+
+class Phase(enum.Enum):
+    SYNCHRONOUS = enum.auto()  # `auto` averages gradients, so the weights belong to the script
+    SHARED = enum.auto()  # between steps
+    OWN = enum.auto()  # from a training pass until the optimizer's step
+    UPDATING = enum.auto()  # within that step
+    LEFT = enum.auto()  # the script evaluates, saves or loads after a pass without a step
+
+
+class Overwrites:
+    """What the committed edits mean for the mean in flight. It is equal on all sites.
+
+    Attributes:
+        is_rollback: Whether that mean belongs to an abandoned model.
+        masks: The elements that must not receive it, by segment.
+        has_masks: Whether any rank of the site has some.
+        frozen: The tensors that must not receive its weight decay.
+    """
+
+    def __init__(self, state: State) -> None:
+        self.is_rollback = False
+        self.masks: dict[int, torch.Tensor] = {}
+        self.has_masks = False
+        self.frozen: set[int] = set()
+        self._state = state
+        self._had_masks = False  # in the previous round
+        self._norm = 0.0  # of the longest edit since that round
+        self._recent_norms = collections.deque([0.0] * _RECURRING, maxlen=_RECENT_ROUNDS)
+        self._mean_norms = collections.deque[float](maxlen=_RECENT_ROUNDS)
+
+    @property
+    def has_new_masks(self) -> bool:
+        """An edit that recurs in every round corrects any late updates itself."""
+        return self.has_masks and not self._had_masks
+
+    @property
+    def max_usual_norm(self) -> float:
+        """The length beyond which an edit is large, and does not recur. A spike cannot raise it."""
+        recurring = sorted(self._recent_norms)[-_RECURRING]
+        return max(min(self._mean_norms, default=0) / 2, 2 * recurring)
+
+    def note_edit(self, norm: float) -> None:
+        self._norm = max(self._norm, norm)
+
+    def note_mean(self, norm: float) -> None:
+        if norm:
+            self._mean_norms.append(norm)
+
+    def protect(self, index: int, mask: torch.Tensor) -> None:
+        self.masks[index] = mask | self.masks[index] if index in self.masks else mask
+
+    @contextlib.contextmanager
+    def protecting(self) -> Iterator[None]:
+        """Undo a pass's changes of the shared model within the masks."""
+        state = self._state
+        before = {index: state.placement.keep(state.shared(index).clone()) for index in self.masks}
+        yield
+        for index, mask in self.masks.items():
+            shared = state.shared(index)
+            shared.copy_(torch.where(mask, before.pop(index).to(state.device), shared))
+            state.vectors.drift[state.table.segments[index].state].masked_fill_(mask, 0)
+            if state.holding == Holding.SHARED:
+                state.set_weights(index, shared)
+
+    def after_round(self) -> None:
+        self._recent_norms.append(self._norm)
+        self._norm = 0
+        self._had_masks = self.has_masks
+        self.is_rollback = False
+        self.masks = {}
+        self.has_masks = False
+
+
+class _Difference(NamedTuple):
+    """Describes how a segment differs from what tacit has written to it."""
+
+    square: float
+    has_zeros: bool  # new ones
+    has_others: bool  # any other new values
+
+
+class Edits:
+    """Follows the script's passes. Only `commit` communicates; any rank may call the rest alone.
+
+    An *edit* is a difference between the tensors and the shared model that they were given. It
+    remains pending until a step follows, because the script may undo it, as after evaluating a
+    moving average. The kernels handle all untouched segments at once, and this class the others.
+
+    Attributes:
+        phase: The current state.
+        overwrites: For the passes.
+    """
+
+    def __init__(self, state: State, replica: Replica, ranks: Ranks, loads: Loads) -> None:
+        self.phase = Phase.SYNCHRONOUS
+        self.overwrites = Overwrites(state)
+        self._state = state
+        self._replica = replica
+        self._ranks = ranks
+        self._loads = loads
+        self._thread = threading.current_thread()
+        self._limits = Limits(state.table.segments)
+        self._steps = 0
+        self._forwards = 0  # in training, since the last step
+        self._trains_in_eval_mode = not any(module.training for module in replica.module)
+        self._versions = self._read_versions()
+        self._load_steps = dict.fromkeys(Load, -math.inf)  # the latest of each kind
+        self._newly_frozen: set[int] = set()
+        # The following have the indices of segments.
+        self._dtypes = [weights.dtype for weights in state.table.weights]  # of the own weights
+        self._pending: dict[int, torch.Tensor] = {}  # replacements for parts of the shared model
+        self._differences: dict[int, _Difference] = {}  # of those
+        self._is_replacing = False  # they look like a rollback, so the own weights equal them
+        self._exposed: list[int] = []  # they hold the shared model, although the phase is OWN
+        self._changes: dict[int, torch.Tensor] = {}  # of the own weights, while those are hidden
+        self._forward_zeros: dict[int, torch.Tensor] = {}  # where the forward pass changes weights
+
+    # The script's events.
+
+    def begin(self) -> None:
+        """End synchronous training."""
+        if self.phase == Phase.SYNCHRONOUS:
+            self.phase = Phase.OWN
+
+    def before_forward(self, module: torch.nn.Module) -> None:
+        if self.phase == Phase.SYNCHRONOUS:
+            return
+        parameters = self._replica.parameters.values()
+        if not (module.training or self._trains_in_eval_mode):
+            if self.phase == Phase.OWN:
+                self.show_shared()
+        elif torch.is_grad_enabled() and any(p.requires_grad for p in parameters):
+            self._forwards += 1
+            self._show_own()
+        elif self.phase == Phase.LEFT and module.training:  # it computes a target for the step
+            self._show_own()
+
+    def before_backward(self) -> None:
+        if self.phase in (Phase.OWN, Phase.LEFT):
+            self._show_own()
+        is_first_pass = self.phase in (Phase.OWN, Phase.UPDATING) and self._forwards == 1
+        if is_first_pass and self._steps in _FORWARD_CHECKS:
+            with self._state.access():
+                for index in self._compare_with_own():
+                    self._forward_zeros[index] = self._state.weights(index) == 0
+
+    def after_backward(self, is_reduced: bool) -> None:
+        """An edit may be a perturbation, which the script now undoes."""
+        if is_reduced and self.phase == Phase.SHARED:
+            self._trains_in_eval_mode = True
+        if self.phase == Phase.OWN and self._pending and not self._exposed:
+            with self._state.access():
+                segments = self._state.table.segments
+                tensors = {segments[index].tensor for index in self._pending}
+                self._exposed = [
+                    index
+                    for index, segment in enumerate(segments)
+                    if self._is_replacing or segment.tensor in tensors
+                ]
+                for index in self._exposed:
+                    self._changes[index] = self._keep(self._change_of(index))
+                    self._state.set_weights(index, self._edited(index))
+
+    def before_step(self, awaits_closure: bool = False) -> None:
+        """The script may have overwritten the own weights between two passes."""
+        if self.phase in (Phase.SYNCHRONOUS, Phase.UPDATING):
+            return
+        if self.phase == Phase.OWN and self._forwards + awaits_closure > 1:
+            with self._state.access(follows_parameters=True):
+                self._show_own()
+                differences = self._compare_with_own()
+                if overwritten := self._find_overwritten(differences):
+                    self._leave(differences, overwritten)
+        self._show_own()
+        self.phase = Phase.UPDATING
+
+    def cancel_step(self) -> None:
+        if self.phase == Phase.UPDATING:
+            self.phase = Phase.OWN
+
+    def after_idle_step(self) -> None:
+        """Keep the changes of a step without gradients for the next one."""
+        if self.phase == Phase.UPDATING:
+            with self._state.access():
+                self._leave(self._compare_with_own(), ())
+            self._end_step()
+        self._versions = self._read_versions()
+
+    def after_step(self) -> None:
+        """Follow the session's step."""
+        if self._state.holding != Holding.SHARED and self.phase != Phase.SYNCHRONOUS:
+            with self._state.access():
+                self._state.rest()
+        if self.phase == Phase.SYNCHRONOUS:
+            self.after_reset()
+        else:
+            self._end_step()
+            self._versions = self._read_versions()
+
+    def after_reset(self) -> None:
+        """Write the own weights again if the session has changed the state before the step."""
+        if self._state.holding == Holding.NOTHING:
+            with self._state.access():
+                self._state.show_own()
+                self._write_own(self._touched())
+
+    def show_shared(self) -> None:
+        """Do nothing on another thread, which may be saving a copy while training continues."""
+        if self.phase not in (Phase.OWN, Phase.LEFT):
+            return
+        if threading.current_thread() is not self._thread or not self._state.is_available():
+            return
+        with self._state.access(follows_parameters=True):
+            if self.phase == Phase.LEFT:  # the script may have restored a copy of the own weights
+                for index in self._all():
+                    self._state.set_weights(index, self._without_own(index))
+            else:
+                self._show_own()
+                differences = self._compare_with_own()
+                self._leave(differences, self._find_overwritten(differences))
+
+    @contextlib.contextmanager
+    def ignoring_operations(self, is_harmless: Callable[[], bool] = lambda: True) -> Iterator[None]:
+        """Surround a block that changes nothing in the end, and so is no sign of a constraint."""
+        before = self._read_versions()
+        try:
+            yield
+        finally:
+            if is_harmless():
+                for tensor, (old, new) in enumerate(zip(before, self._read_versions())):
+                    self._versions[tensor] += new - old
+
+    def freeze(self, tensors: Iterable[int]) -> None:
+        """Let the next step drop the pending updates of tensors that are no longer trained."""
+        self._newly_frozen.update(tensors)
+
+    def commit(self) -> bool:
+        """After the optimizer's step, apply the pending edits. Return whether there are any.
+
+        Pending updates must not undo an edit. A rollback drops all of them. Another large edit
+        drops those of the weights that it has changed, and a usual one, such as a clamp, only those
+        of the weights that it has set to zero. Collective.
+        """
+        if self.phase == Phase.SYNCHRONOUS:
+            return False
+        state = self._state
+        overwrites = self.overwrites
+        self._steps += 1
+        norm, has_zeros, tensors, load = self._vote()
+        is_large = norm > overwrites.max_usual_norm
+        is_rollback = self._is_rollback(norm, tensors, load)
+        is_reload = load == Load.RELOAD and self._is_unusual(load)
+        self._load_steps[load] = self._steps
+        overwrites.note_edit(norm)
+        overwrites.is_rollback |= is_rollback
+        overwrites.has_masks |= not is_rollback and bool(
+            is_large or has_zeros or self._newly_frozen
+        )
+        self._update_frozen()
+        with state.access():
+            for index in self._all() if is_rollback else self._touched():
+                self._commit_segment(index, is_rollback, is_large)
+            if is_reload and state.vectors.progress is not None:  # it may hold a spike
+                state.drop_progress()
+        self._limits.constrained.update(
+            state.table.segments[index].tensor
+            for index, difference in self._differences.items()
+            if difference.has_zeros or not is_large
+        )
+        self._pending = {}
+        self._differences = {}
+        self._is_replacing = False
+        self._newly_frozen = set()
+        return norm > 0
+
+    # The transitions.
+
+    def _show_own(self) -> None:
+        """Take the differences from the shared model as the pending edits."""
+        if self.phase == Phase.UPDATING or (self.phase == Phase.OWN and not self._exposed):
+            return
+        state = self._state
+        with self._state.access(follows_parameters=True):
+            if self.phase == Phase.SHARED:
+                # A swap and its reversal are two operations, whereas a clamp is one.
+                pairs = enumerate(zip(self._versions, self._read_versions()))
+                self._limits.suspected = {tensor for tensor, (old, new) in pairs if (new - old) % 2}
+            if self.phase != Phase.OWN:
+                self._loads.resolve()
+            changed = self._exposed if self.phase == Phase.OWN else state.show_own()
+            was_replacing = self._is_replacing
+            self._find_edits(changed)
+            self._dtypes = [weights.dtype for weights in state.table.weights]
+            edited = (state.table.segments[index].tensor for index in self._pending)
+            self._limits.measure(edited, self._edited)
+            if self.phase == Phase.OWN and was_replacing == self._is_replacing:
+                self._write_own(changed)
+            else:
+                self._write_own({*changed, *self._touched(), *self._changes})
+            self._exposed = []
+            self.phase = Phase.OWN
+
+    def _leave(self, differences: Collection[int], overwritten: Collection[int]) -> None:
+        """Write the shared model, with the pending edits and the script's new values."""
+        state = self._state
+        for index in set(differences).difference(overwritten):
+            self._changes[index] = self._keep(self._change_of(index))
+        if overwritten:
+            for index in self._all():
+                values = self._without_own(index) if index in overwritten else self._edited(index)
+                state.set_weights(index, values)
+            state.hold(Holding.SHARED)
+        else:
+            state.show_shared()
+            for index in self._pending:
+                state.set_weights(index, self._edited(index))
+        self.phase = Phase.LEFT
+
+    def _end_step(self) -> None:
+        self.phase = Phase.SHARED
+        self._forwards = 0
+
+    def _commit_segment(self, index: int, is_rollback: bool, is_large: bool) -> None:
+        """Change the state, and move the weights along, so that the step's update remains."""
+        state = self._state
+        before = self._own(index)
+        edited = self._edited(index)
+        shared = state.shared(index)
+        is_frozen = state.table.segments[index].tensor in self._newly_frozen
+        mask = None
+        if is_rollback or is_frozen:
+            mask = torch.ones_like(shared, dtype=torch.bool)
+        elif index in self._pending and is_large:
+            mask = edited != shared
+        elif index in self._pending and self._differences[index].has_zeros:
+            mask = (edited == 0) & (shared != 0)
+        shared.copy_(edited)
+        if mask is not None:
+            state.drop_updates_of(index, mask)
+            if not is_rollback:
+                self.overwrites.protect(index, mask)
+        self._dtypes[index] = state.table.weights[index].dtype
+        after = state.vectors.own(index, self._dtypes[index], shared)
+        weights = state.weights(index)
+        state.set_weights(index, torch.where(after == before, weights, after + (weights - before)))
+
+    # Comparisons.
+
+    def _find_edits(self, changed: Collection[int]) -> None:
+        """Replace the pending edits with those of some segments, which hold the shared model."""
+        state = self._state
+        pending = {}
+        measures = []
+        for index in changed:
+            shared = state.shared(index)
+            dtype = state.table.weights[index].dtype
+            values = self._without_own(index) if self.phase == Phase.LEFT else state.weights(index)
+            shown = rounded(shared, dtype)
+            is_edited = rounded(values, dtype) != shown
+            if index in self._pending:  # undoing an edit may leave its rounding error
+                earlier = rounded(self._edited(index), dtype)
+                error = torch.finfo(dtype).eps * (earlier.abs() + shown.abs())
+                is_edited &= (values == earlier) | ~((values - shown).abs() <= error)
+            if index in self._forward_zeros:  # an evaluation has done what training repeats
+                is_edited &= ~(self._forward_zeros[index] & (values == 0))
+            edited = torch.where(is_edited, values, shared)  # keeps the precision
+            measures.append(_measure(edited, shared))
+            pending[index] = self._keep(edited)
+        self._differences = _nonzero(changed, measures)
+        self._pending = {index: pending[index] for index in self._differences}
+        norm = math.sqrt(sum(difference.square for difference in self._differences.values()))
+        self._is_replacing = self._is_rollback(norm, len(self._rewritten()), self._loads.kind)
+
+    def _compare_with_own(self) -> dict[int, _Difference]:
+        state = self._state
+        suspects = sorted({*state.kernels.compare_own(state.vectors), *self._touched()})
+        return _nonzero(suspects, [_measure(state.weights(k), self._own(k)) for k in suspects])
+
+    def _find_overwritten(self, differences: dict[int, _Difference]) -> list[int]:
+        """Return the segments whose change is an edit, rather than a part of the site's update."""
+        others = {k: one for k, one in differences.items() if k not in self._forward_zeros}
+        norm = math.sqrt(sum(difference.square for difference in others.values()))
+        limit = self.overwrites.max_usual_norm
+        if norm and not limit:  # no mean has arrived yet
+            limit = _LARGE_FRACTION * float(self._state.vectors.shared.norm())
+        if norm > limit:
+            return list(differences)
+        return [index for index, difference in others.items() if not difference.has_others]
+
+    def _without_own(self, index: int) -> torch.Tensor:
+        """Return a segment's values, with the shared model in place of any own weights.
+
+        A new value may equal the own weight by chance, and on only one site. So a tile counts as
+        a whole if most of it has new values, or, with only 16 bits, any of it.
+        """
+        values = self._state.weights(index)
+        own = self._own(index)
+        if index in self._changes:
+            own = rounded(own + self._changes[index].to(own), self._dtypes[index])
+        is_new = values != own
+        padding = -len(values) % _TILE
+        counts, sizes = (
+            torch.nn.functional.pad(flags, (0, padding)).view(-1, _TILE).sum(1, keepdim=True)
+            for flags in (is_new & (values != 0), torch.ones_like(is_new))
+        )
+        is_whole = counts > (sizes // 2 if self._dtypes[index] == torch.float32 else 0)
+        is_new |= is_whole.expand(-1, _TILE).flatten()[: len(values)]
+        return torch.where(is_new, values, self._edited(index))
+
+    def _vote(self) -> tuple[float, bool, int, Load]:
+        """Return the site's length of the edits, any zeros, the rewritten tensors, and the load."""
+        segments = self._state.table.segments
+        differences = self._differences
+        square = sum(one.square for k, one in differences.items() if segments[k].is_encoded)
+        has_zeros = any(difference.has_zeros for difference in differences.values())
+        votes = torch.zeros(2 + len(Load) + len(self._versions), dtype=torch.float64, device="cpu")
+        totals, loads, tensors = votes.split_with_sizes([2, len(Load), len(self._versions)])
+        if differences or self._loads.kind:
+            totals.copy_(torch.tensor([square, has_zeros], dtype=torch.float64, device="cpu"))
+            loads[self._loads.kind] = 1
+            tensors[sorted(self._rewritten())] = 1
+        self._ranks.sum(votes)
+        load = Load.RETURN if loads[Load.RETURN] else Load.NONE
+        if loads[Load.RELOAD] == self._ranks.size:  # a rank's samples may miss a change
+            load = Load.RELOAD
+        square, zeros = totals.tolist()
+        return math.sqrt(square), zeros > 0, int(tensors.count_nonzero()), load
+
+    def _is_rollback(self, norm: float, tensors: int, load: Load) -> bool:
+        if load == Load.RETURN and self._is_unusual(load):
+            return norm > 0
+        return norm > self.overwrites.max_usual_norm and 2 * tensors >= len(self._versions)
+
+    def _is_unusual(self, load: Load) -> bool:
+        return self._steps > self._load_steps[load] + _USUAL_LOAD_STEPS
+
+    def _rewritten(self) -> set[int]:
+        """Return the tensors whose pending edits do more than to set weights to zero."""
+        segments = self._state.table.segments
+        return {segments[k].tensor for k, one in self._differences.items() if one.has_others}
+
+    def _update_frozen(self) -> None:
+        if frozen := self.overwrites.frozen | self._newly_frozen:
+            parameters = list(self._replica.parameters.values())
+            self.overwrites.frozen = {k for k in frozen if not parameters[k].requires_grad}
+
+    def _read_versions(self) -> list[int]:
+        return [tensor._version for tensor in self._replica.weights().values()]
+
+    # Single segments.
+
+    def _all(self) -> range:
+        return range(len(self._state.table.segments))
+
+    def _touched(self) -> Collection[int]:
+        """Return the segments whose own weights are not those that the kernels compute."""
+        table = self._state.table
+        if self._is_replacing:
+            return self._all()
+        tensors = self._limits.ranges.keys() | self._newly_frozen
+        return [
+            index
+            for index, (segment, weights) in enumerate(zip(table.segments, table.weights))
+            if index in self._pending
+            or segment.tensor in tensors
+            or weights.dtype != self._dtypes[index]  # the optimizer has created master weights
+        ]
+
+    def _edited(self, index: int) -> torch.Tensor:
+        if index in self._pending:
+            return self._pending[index].to(self._state.device)
+        return self._state.shared(index)
+
+    def _own(self, index: int) -> torch.Tensor:
+        """Return the own weights, with the pending edits and within the limits."""
+        edited = self._edited(index)
+        dtype = self._dtypes[index]
+        if self._is_replacing:
+            return rounded(edited, dtype).clone()
+        own = self._state.vectors.own(index, dtype, edited)
+        return rounded(self._limits.apply(index, own, edited), dtype)
+
+    def _change_of(self, index: int) -> torch.Tensor:
+        return self._state.weights(index) - self._own(index)
+
+    def _write_own(self, indices: Iterable[int]) -> None:
+        for index in list(indices):
+            own = self._own(index)
+            change = self._changes.pop(index, None)
+            self._state.set_weights(index, own if change is None else own + change.to(own))
+
+    def _keep(self, values: torch.Tensor) -> torch.Tensor:
+        return self._state.placement.keep(values)
+
+
+def _measure(actual: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:
+    """Return the fields of a `_Difference`."""
+    is_new = actual != expected
+    is_zero = actual == 0
+    change = torch.where(is_new, actual - expected, 0)  # a weight may be infinite
+    return torch.stack([change.dot(change), (is_new & is_zero).any(), (is_new & ~is_zero).any()])
+
+
+def _nonzero(indices: Iterable[int], measures: list[torch.Tensor]) -> dict[int, _Difference]:
+    """Wait for the device once, and leave out the segments without a difference."""
+    rows = torch.stack(measures).tolist() if measures else []
+    return {
+        index: _Difference(square, bool(zeros), bool(others))
+        for index, (square, zeros, others) in zip(indices, rows)
+        if zeros or others
+    }

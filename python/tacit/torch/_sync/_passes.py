@@ -1,0 +1,324 @@
+"""Runs the session's passes on every rank of a site. Only messages move between the ranks."""
+
+import ctypes
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from ..._ffi._callbacks import Buffer, Pass, PassKind, SparseTerm, WeightDecay
+from .._device import _staging
+from .._device._stopwatch import Stopwatch
+from .._device._table import Format, Messages, Round
+from .._replica._flat import pieces
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from ._edits import Overwrites
+from ._state import Holding, State
+
+_ANY_FORMAT = Format(16)  # in which a kernel walks through the model if there is no message
+
+
+class Request(NamedTuple):
+    """The small inputs of a `tacit_pass`, which the first rank sends to the others as objects."""
+
+    kind: PassKind
+    own_format: Format | None
+    mean_format: Format | None
+    mean_count: int  # whole messages
+    mean_norm: float
+    weights: tuple[float, float, float, float, float]  # factor, decay, lead, share and keep
+    matrices: list[tuple[int, int]]  # the index and the rows of each tensor with row weights
+    row_share: float
+    sample_stride: int
+    sample_count: int
+    held: range
+
+    @staticmethod
+    def of(source: Pass) -> Request:
+        mean = source.mean[: source.mean_count]
+        matrices = source.matrices[: source.matrix_count]
+        return Request(
+            PassKind(source.kind),
+            Format(source.own[0].group_size) if source.own_count else None,
+            Format(mean[0].group_size) if mean else None,
+            len(_weights_of(mean)),
+            source.mean_norm,
+            (source.factor, source.decay, source.lead, source.share, source.keep),
+            [(matrix.tensor, matrix.rows) for matrix in matrices],
+            matrices[0].share if matrices else 0,
+            source.sample_stride if source.sample_count else 2**30,
+            source.sample_count,
+            range(source.held_first, source.held_first + source.held_size),
+        )
+
+
+class _Inputs(NamedTuple):
+    """The large inputs of a pass. They share one buffer, and so one upload and one broadcast."""
+
+    fractions: torch.Tensor
+    factors: torch.Tensor
+    others: torch.Tensor  # the other sites' moments of the rows
+    own_weights: torch.Tensor
+    weights: torch.Tensor
+    messages: torch.Tensor
+
+
+class _Outputs(NamedTuple):
+    """The results of a pass, in one buffer. Each byte comes from one rank, and is 0 on others."""
+
+    squares: torch.Tensor  # by rank
+    samples: torch.Tensor
+    message: torch.Tensor
+
+
+class Passes:
+    """Implements `tacit_storage.run_pass`.
+
+    Where several ranks hold the same weights, the first encodes them, and all apply its message.
+    Their updates may differ slightly, and separate messages would amplify that.
+
+    Args:
+        state: This rank's.
+        overwrites: What the script's edits mean for the mean in flight.
+        replica: The parameters and their optimizer.
+        ranks: Those of the site.
+
+    Attributes:
+        has_committed: Whether synchronous training has ended.
+    """
+
+    def __init__(
+        self, state: State, overwrites: Overwrites, replica: Replica, ranks: Ranks
+    ) -> None:
+        self.has_committed = False
+        self._state = state
+        self._overwrites = overwrites
+        self._replica = replica
+        self._ranks = ranks
+        self._names = list(replica.parameters)
+        self._tensor_starts = torch.tensor(state.layout.tensor_starts, device="cpu")
+        self._uploads = _staging.HostBuffer(state.device)
+        self._downloads = _staging.HostBuffer(state.device)
+
+    def run(self, request: Request, source: Pass | None = None) -> None:
+        """Run a pass on all ranks. The first has its `source`, and stores the results there."""
+        state = self._state
+        with state.access():
+            match request.kind:
+                case PassKind.SEND:
+                    self._send(request, source)
+                case PassKind.APPLY:
+                    self._apply(request, source)
+                case PassKind.COMMIT:
+                    self.has_committed = True
+                    state.vectors.shared.add_(state.vectors.residual)
+                    state.drop_updates()
+                case PassKind.RESET:
+                    state.drop_updates()
+                case PassKind.MEASURE:
+                    self._measure(source)
+
+    def _send(self, request: Request, source: Pass | None) -> None:
+        state = self._state
+        stopwatch = Stopwatch(state.device)
+        request = self._apply_overwrites(request, source)
+        inputs = self._distribute(request, source, request.mean_format, request.mean_count)
+        moments, row_weights = self._weight_rows(request, inputs.others)
+        own_format = request.own_format or _ANY_FORMAT
+        own_count = len(inputs.own_weights)
+        sizes = 4 * self._ranks.size, 4 * max(1, request.sample_count), self._bytes(own_format)
+        buffer = torch.zeros(sum(sizes), dtype=torch.uint8, device=state.device)
+        outputs = _Outputs(*_split(buffer, sizes))
+        round_inputs = Round(
+            Messages(outputs.message[None][:own_count], inputs.own_weights, own_format),
+            Messages(inputs.messages, inputs.weights, request.mean_format or _ANY_FORMAT),
+            inputs.fractions,
+            inputs.factors,
+            row_weights,
+            *request.weights,
+            request.sample_stride,
+            outputs.samples if request.sample_count else self._unused_samples(request),
+        )
+
+        state.show_own()
+        vectors = state.vectors
+        state.drop_progress()  # the tensors contain it
+        with self._overwrites.protecting():
+            outputs.squares[self._ranks.rank] = state.kernels.encode(vectors, round_inputs)
+            self._ranks.sum(buffer) if state.layout.is_sharded else self._ranks.broadcast(buffer)
+            state.kernels.apply(vectors, round_inputs)
+            state.hold(Holding.SHARED)
+        self._overwrites.after_round()
+
+        if source is not None:
+            moments, buffer = self._downloads.download(moments, buffer)
+            source.queued_s = stopwatch.await_device()
+            self._store_results(source, moments, _Outputs(*_split(buffer, sizes)))
+
+    def _apply(self, request: Request, source: Pass | None) -> None:
+        """The pass has either a mean, or a lost message that returns to the residual."""
+        state = self._state
+        stopwatch = Stopwatch(state.device)
+        request = self._apply_overwrites(request, source)
+        layout = request.own_format or request.mean_format
+        count = 1 if request.own_format else request.mean_count
+        total = state.vectors.residual if request.own_format else state.vectors.shared
+        inputs = self._distribute(request, source, layout, count)
+        messages = Messages(inputs.messages, inputs.weights, layout or _ANY_FORMAT)
+        if state.holding == Holding.OWN:
+            state.rest()
+        state.holding = Holding.NOTHING
+        with self._overwrites.protecting():
+            state.kernels.add(state.vectors, messages, inputs.factors, total)
+        state.vectors.drift.zero_()
+        if source is not None:
+            source.queued_s = stopwatch.await_device()
+
+    def _measure(self, source: Pass | None) -> None:
+        total = torch.zeros(1, dtype=torch.float32, device=self._state.device)
+        for index, segment in enumerate(self._state.table.segments):
+            if segment.is_encoded:
+                total += self._state.shared(index).dot(self._state.shared(index))
+        square = float(self._ranks.sum(total.cpu()))
+        if source is not None:
+            source.squared_norm = square
+
+    def _apply_overwrites(self, request: Request, source: Pass | None) -> Request:
+        """Keep updates from before an edit away from the weights that it has overwritten."""
+        overwrites = self._overwrites
+        if request.mean_count:
+            overwrites.note_mean(request.mean_norm)
+        held = _host_floats(source.held, len(request.held)) if source and request.held else None
+        if overwrites.is_rollback:
+            if held is not None:
+                held.zero_()
+            return request._replace(mean_count=0)
+        if overwrites.has_new_masks:
+            for span in pieces(request.held):
+                mask = (
+                    None if held is None else torch.empty(len(span), dtype=held.dtype, device="cpu")
+                )
+                self._state.gather(span, mask, overwrites.masks.get)
+                if held is not None and mask is not None:
+                    held[span.start - request.held.start :][: len(span)][mask != 0] = 0
+        return request
+
+    def _distribute(
+        self, request: Request, source: Pass | None, layout: Format | None, count: int
+    ) -> _Inputs:
+        """Return the inputs, with `count` messages, on each rank's device."""
+        tensors = len(self._names)
+        rows = sum(rows for _, rows in request.matrices)
+        own_count = int(request.own_format is not None)
+        message_bytes = self._bytes(layout or _ANY_FORMAT)
+        sizes = 4 * tensors, 4 * tensors, 4 * rows, 4 * own_count, 4 * count, count * message_bytes
+
+        def view(buffer: torch.Tensor) -> _Inputs:
+            inputs = _Inputs(*_split(buffer, sizes))
+            return inputs._replace(messages=inputs.messages.view(count, message_bytes))
+
+        if source is None:
+            buffer = torch.empty(sum(sizes), dtype=torch.uint8, device=self._state.device)
+        else:
+            buffer = self._uploads.take(sum(sizes))
+            self._read_inputs(request, source, view(buffer))
+            buffer = buffer.to(self._state.device, non_blocking=True)
+        return view(self._ranks.broadcast(buffer))
+
+    def _read_inputs(self, request: Request, source: Pass, inputs: _Inputs) -> None:
+        fractions, factors = self._weight_decays(source)
+        if self._overwrites.is_rollback:
+            factors.fill_(1)
+        inputs.fractions.copy_(fractions)
+        inputs.factors.copy_(factors)
+        matrices = source.matrices[: source.matrix_count]
+        for matrix, others in zip(matrices, inputs.others.split([one.rows for one in matrices])):
+            others.copy_(_host_floats(matrix.others, matrix.rows))
+        own = source.own[: source.own_count]
+        inputs.own_weights.copy_(_floats(_weights_of(own)))
+        terms = own if request.kind == PassKind.APPLY and own else source.mean[: source.mean_count]
+        if len(inputs.messages):
+            inputs.weights.copy_(_floats(_weights_of(terms)))
+            torch.cat(self._bytes_of(terms), out=inputs.messages.view(-1))
+
+    def _store_results(self, source: Pass, moments: torch.Tensor, outputs: _Outputs) -> None:
+        source.squared_norm = float(outputs.squares.sum(dtype=torch.float64))
+        ctypes.memmove(source.samples, outputs.samples.data_ptr(), 4 * source.sample_count)
+        matrices = source.matrices[: source.matrix_count]
+        for matrix, own in zip(matrices, moments.split([one.rows for one in matrices])):
+            _host_floats(matrix.own, matrix.rows).copy_(own)
+        first = 0
+        for target in self._bytes_of(source.own[: source.own_count]):
+            target.copy_(outputs.message[first : first + len(target)])
+            first += len(target)
+
+    def _weight_decays(self, source: Pass) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return each tensor's fraction and factor."""
+        entries = source.weight_decays[: source.weight_decay_count] or [WeightDecay(0, 0, 1)]
+        firsts = torch.tensor([entry.first for entry in entries], device="cpu")
+        indices = torch.searchsorted(firsts, self._tensor_starts, right=True) - 1
+        fractions = _floats([entry.fraction for entry in entries])[indices]
+        factors = _floats([entry.factor for entry in entries])[indices]
+        if frozen := sorted(self._overwrites.frozen):
+            fractions[frozen] = 0
+            factors[frozen] = 1
+        return fractions, factors
+
+    def _weight_rows(
+        self, request: Request, others: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the rows' relative second moments and their weights; see `tacit_rows`."""
+        if not request.matrices:
+            self._state.table.weight_rows({})
+            return others, others
+        first_weights = {}
+        total = 0
+        for tensor, rows in request.matrices:
+            first_weights[tensor] = total
+            total += rows
+        self._state.table.weight_rows(first_weights)
+        own = self._replica.row_moments(self._names[tensor] for tensor in first_weights)
+        own = own.to(self._state.device)
+        if self._state.layout.is_sharded:
+            self._ranks.sum(own)
+        for matrix in own.split([rows for _, rows in request.matrices]):
+            matrix.div_(matrix.mean())
+        weights = (own / others.lerp(own, request.row_share)).sqrt_()
+        return own, weights.masked_fill_(~(weights > 0), 1)
+
+    def _unused_samples(self, request: Request) -> torch.Tensor:
+        count = math.ceil(self._state.layout.spans[-1].stop / request.sample_stride)
+        return torch.empty(count, dtype=torch.float32, device=self._state.device)
+
+    def _bytes(self, layout: Format) -> int:
+        return self._state.table.offsets(layout).total
+
+    def _bytes_of(self, terms: Sequence[SparseTerm]) -> list[torch.Tensor]:
+        """Return views of some terms, which are whole messages or consecutive slices of one."""
+        views = []
+        for term in terms:
+            numbers = self._state.layout.numbers_in(range(term.first, term.first + term.size))
+            if size := self._state.table.bytes_in(numbers, Format(term.group_size)):
+                views.append(_staging.host_bytes(term.data, size))
+        return views
+
+
+def _weights_of(terms: Sequence[SparseTerm]) -> list[float]:
+    """Return the weight of each whole message."""
+    return [term.weight for term in terms if term.first == 0 and term.size]
+
+
+def _split(buffer: torch.Tensor, sizes: Sequence[int]) -> list[torch.Tensor]:
+    """Divide a buffer into vectors of float32, and bytes at the end."""
+    *numbers, rest = buffer.split_with_sizes(sizes)
+    return [*(part.view(torch.float32) for part in numbers), rest]
+
+
+def _floats(values: list[float]) -> torch.Tensor:
+    return torch.tensor(values, dtype=torch.float32, device="cpu")
+
+
+def _host_floats(address: int, size: int) -> torch.Tensor:
+    return _staging.host_tensor(Buffer(address, size))

@@ -1,0 +1,269 @@
+"""The state of `auto` for the weights that a rank holds."""
+
+import contextlib
+import enum
+import math
+from collections.abc import Callable, Iterator
+
+import torch
+
+from ..._errors import ConfigError
+from ..._ffi._callbacks import deferring_signals
+from .._device import _staging
+from .._device._kernels import kernels_for
+from .._device._table import Table, Vectors
+from .._replica import _shards
+from .._replica._checksums import add_model_checksum
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from ._layout import Layout
+from ._placement import Placement
+
+_SAMPLES = 4096
+
+
+class Holding(enum.Enum):
+    """What the script's tensors contain, apart from its own changes."""
+
+    SHARED = enum.auto()
+    OWN = enum.auto()
+    NOTHING = enum.auto()  # the state has changed since they were written
+
+
+class State:
+    """Keeps the shared model, and writes it or the site's own weights to the script's tensors.
+
+    The own weights are `shared + drift + progress`, where the last is what training has changed
+    since the last round. Unless noted, methods do not communicate, so that one rank may evaluate or
+    save alone. Those that touch the script's tensors must run within `access`.
+
+    Args:
+        replica: Its weights become the shared model.
+        ranks: Those of the site. The constructor is collective.
+        sites: Their number.
+        location: See `Placement`.
+
+    Attributes:
+        vectors: Their `progress` is None while it would be zero.
+        holding: What the tensors contain.
+    """
+
+    def __init__(self, replica: Replica, ranks: Ranks, sites: int, location: str | None) -> None:
+        self.layout = Layout(list(replica.weights().values()), ranks, sites)
+        self.placement = Placement(replica, ranks, self.layout.size, location)
+        self.device = self.placement.device
+        self.kernels = kernels_for(self.device, sites)
+        self.table = Table(self.layout.segments, list(map(len, self.layout.spans)), self.device)
+        self.holding = Holding.OWN
+        self._replica = replica
+        self._ranks = ranks
+        self._names = list(replica.parameters)
+        self._sizes = [_shards.local(tensor).numel() for tensor in replica.weights().values()]
+        self._addresses: list[object] = []
+        self._is_accessing = False
+        self._has_written = False
+        self._progress: torch.Tensor | None = None
+        with self.access():
+            self.vectors = Vectors(
+                self.table,
+                shared=self.placement.vector(),
+                residual=self.placement.residual(),
+                drift=self.placement.vector(torch.bfloat16),
+            )
+            for index, weights in enumerate(self.table.weights):
+                self.shared(index).copy_(weights)
+            self._initial = _sample(self.vectors.shared).clone()
+
+    def is_available(self) -> bool:
+        """Return whether the tensors exist. The script may free or resize them after training."""
+        shards = list(map(_shards.local, self._replica.weights().values()))
+        addresses: list[object] = [(one.data_ptr(), one.dtype, one.stride()) for one in shards]
+        sizes = list(map(torch.numel, shards))
+        if sizes != self._sizes:
+            return False
+        if addresses != self._addresses:  # a stale address would corrupt memory
+            if any(shard.numel() and not shard.untyped_storage().data_ptr() for shard in shards):
+                return False
+            self._addresses = addresses
+            with _computing(self.device):
+                self.table.bind(map(_in_order, shards, self.layout.orders))
+        return True
+
+    @contextlib.contextmanager
+    def access(self, follows_parameters: bool = False) -> Iterator[None]:
+        """Make the table refer to the script's current tensors for a block. Blocks may nest.
+
+        With `follows_parameters`, master weights first receive any changes of their parameters.
+        """
+        if self._is_accessing:
+            yield
+            return
+        if follows_parameters:
+            self._replica.masters.follow_parameters()
+        if not self.is_available():
+            raise ConfigError("the script has freed or resized parameters that it still trains")
+        with deferring_signals(), _computing(self.device):
+            self.table.load()
+            self._is_accessing = True
+            self._has_written = False
+            try:
+                yield
+            finally:
+                self._is_accessing = False
+                if self._has_written:
+                    self._publish()
+
+    def hold(self, holding: Holding) -> None:
+        """Note that a kernel writes to the tensors."""
+        self.holding = holding
+        self._has_written = True
+
+    def show_own(self) -> list[int]:
+        """Write the own weights. Skip and return the segments that the script has changed."""
+        if self.holding == Holding.NOTHING:
+            self.show_shared()
+        if self.holding == Holding.OWN:
+            return []
+        self.hold(Holding.OWN)
+        return self.kernels.show_own(self.vectors)
+
+    def show_shared(self) -> None:
+        """Write the shared model, and discard whatever the tensors contain."""
+        self.hold(Holding.SHARED)
+        self.kernels.show_shared(self.vectors._replace(progress=None))
+
+    def rest(self) -> None:
+        """Write the shared model, but keep the progress that the tensors contain."""
+        if self.holding == Holding.NOTHING:
+            self.show_shared()
+        elif self.holding == Holding.OWN:
+            if self._progress is None:
+                self._progress = self.placement.progress()
+            self.vectors = self.vectors._replace(progress=self._progress)
+            self.hold(Holding.SHARED)
+            self.kernels.show_shared(self.vectors)
+
+    def drop_progress(self) -> None:
+        self.vectors = self.vectors._replace(progress=None)
+        self.holding = Holding.NOTHING
+
+    def drop_updates(self) -> None:
+        """Make the own weights equal to the shared model, with nothing left to send."""
+        self.vectors.residual.zero_()
+        self.vectors.drift.zero_()
+        self.drop_progress()
+
+    # Single segments, by their index in the table.
+
+    def shared(self, index: int) -> torch.Tensor:
+        return self.vectors.shared[self.table.segments[index].state]
+
+    def weights(self, index: int) -> torch.Tensor:
+        """Return the tensor's values in float32. They may be an alias."""
+        return self.table.weights[index].float()
+
+    def set_weights(self, index: int, values: torch.Tensor) -> None:
+        self._has_written = True
+        self.table.weights[index].copy_(values)
+
+    def drop_updates_of(self, index: int, mask: torch.Tensor) -> None:
+        for vector in self.vectors.residual, self.vectors.drift, self.vectors.progress:
+            if vector is not None:
+                vector[self.table.segments[index].state].masked_fill_(mask, 0)
+
+    # Ranges of the model.
+
+    def gather(
+        self,
+        span: range,
+        out: torch.Tensor | None,
+        of_segment: Callable[[int], torch.Tensor | None],
+    ) -> None:
+        """Collect the segments' values in rank 0's host memory, with 0 for None. Collective."""
+        if out is None and not self.layout.is_sharded:
+            return
+        out = torch.empty(len(span), dtype=torch.float32, device="cpu") if out is None else out
+        out.fill_(-0.0)  # a sum then keeps the sign of a zero
+        for index, in_segment, in_span in self.layout.overlapping(span):
+            values = of_segment(index)
+            if values is not None and self.table.segments[index].is_encoded:
+                _staging.copy(out[in_span], values[in_segment])
+        if self.layout.is_sharded:
+            self._ranks.sum(out)
+
+    def set_shared(self, span: range, values: torch.Tensor | None) -> None:
+        """Replace a part of the shared model with values in rank 0's host memory. Collective."""
+        if values is None:
+            values = torch.empty(len(span), dtype=torch.float32, device="cpu")
+        self._ranks.broadcast(values)
+        for index, in_segment, in_span in self.layout.overlapping(span):
+            _staging.copy(self.shared(index)[in_segment], values[in_span])
+
+    def checksum(self, span: range) -> int:
+        """Implement `tacit_storage.checksum`. Raise ConfigError if replicas differ. Collective."""
+        first_copies: dict[int, tuple[int, int]] = {}
+        for rank, sums in enumerate(self._ranks.gather(self._checksums(span))):
+            for number, (tensor, value) in sums.items():
+                first_rank, expected = first_copies.setdefault(number, (rank, value))
+                if value != expected:
+                    raise ConfigError(
+                        f"two ranks of one site ({self._ranks.members[first_rank]} and "
+                        f"{self._ranks.members[rank]}) train from different values of the tensor "
+                        f"{self._names[tensor].partition('.')[2]}. If the script changes or loads "
+                        "weights, all ranks must do so alike. Otherwise test those ranks' devices"
+                    )
+        return sum(value for _, value in first_copies.values()) % 2**64
+
+    def tensor_checksums(self) -> dict[str, int]:
+        """Return a checksum of this rank's part of each tensor of the shared model."""
+        totals = dict.fromkeys(self._names, 0)
+        for tensor, value in self._checksums(range(self.layout.spans[-1].stop)).values():
+            totals[self._names[tensor]] += value
+        return totals
+
+    def lag(self) -> float:
+        """Estimate the length of the unsent updates, relative to the shared model's movement."""
+        with _computing(self.device):
+            unsent = _sample(self.vectors.residual)
+            if self.vectors.progress is not None:
+                unsent = unsent + _sample(self.vectors.progress)
+            covered = float((_sample(self.vectors.shared) - self._initial).norm())
+            length = float(unsent.norm())
+        if not length:
+            return 0
+        return length / covered if covered else math.inf
+
+    def _checksums(self, span: range) -> dict[int, tuple[int, int]]:
+        """Return the tensor and the checksum of each segment in a range, by its number."""
+        parts = list(self.layout.overlapping(span))
+        totals = torch.zeros(len(parts), dtype=torch.int64, device=self.device)
+        for total, (index, in_segment, in_span) in zip(totals, parts):
+            add_model_checksum(total, span[in_span], self.shared(index)[in_segment])
+        segments = (self.table.segments[index] for index, *_ in parts)
+        return {
+            segment.number: (segment.tensor, total)
+            for segment, total in zip(segments, totals.tolist())
+        }
+
+    def _publish(self) -> None:
+        """Replace all copies of the weights that have just been written."""
+        self.table.store()
+        self._replica.masters.copy_to_parameters()
+        torch.clear_autocast_cache()
+        self._replica.reshard()
+
+
+@contextlib.contextmanager
+def _computing(device: torch.device) -> Iterator[None]:
+    """Compute in float32, whatever the script has selected."""
+    with torch.inference_mode(False), torch.no_grad(), torch.autocast(device.type, enabled=False):
+        yield
+
+
+def _in_order(shard: torch.Tensor, order: list[int]) -> torch.Tensor:
+    """Return an alias whose changes autograd does not notice."""
+    return shard.data.permute(order)
+
+
+def _sample(vector: torch.Tensor) -> torch.Tensor:
+    return vector[:: len(vector) // _SAMPLES | 1]

@@ -326,6 +326,7 @@ def train_briefly(steps):
     direction = torch.randn(100, 1000)
     for _ in range(steps):
         take_step(model, optimizer, direction)
+    model.state_dict()
 
 
 @pytest.mark.parametrize(("steps", "count"), [(20, 1), (200, 0)])

@@ -70,8 +70,8 @@ Extent SparseAllReduce::extent(Chunk range) const {
   return {range, node_.layout.cuts};
 }
 
-Format SparseAllReduce::format(const Extent& extent) const {
-  return next_.bits > 0 ? codec::sparse::format_within(extent, next_.bits) : *codec_.sparse_format;
+Format SparseAllReduce::format(std::size_t elements) const {
+  return next_.bits > 0 ? codec::sparse::format_within(elements, next_.bits) : *codec_.sparse_format;
 }
 
 void SparseAllReduce::begin(double bits, Slicing slicing) {
@@ -83,7 +83,7 @@ void SparseAllReduce::begin(double bits, Slicing slicing) {
   next_.ends.clear();
   if (next_.slicing == Slicing::none) {
     const Extent all = extent(node_.parameters.all());
-    const Format whole = format(all);
+    const Format whole = format(all.range.size);
     out.resize(codec::sparse::message_bytes(whole, all));
     next_.slices.emplace_back(whole, all, out);
   } else {
@@ -102,8 +102,7 @@ void SparseAllReduce::begin(double bits, Slicing slicing) {
 // The outbox holds the bytes for the other ranks in rank order, and then those for this rank.
 void SparseAllReduce::begin_slices(Bytes& out) {
   const bool is_pipelined = next_.slicing == Slicing::pipelined;
-  // Without cuts, the last slice is one of the longest, and stands for all.
-  const Format common = format(node_.layout.cuts.empty() ? slices_.back() : extent(node_.parameters.all()));
+  const Format common = format((node_.layout.size() + slices_.size() - 1) / slices_.size());
   const auto bytes = [&](std::size_t k) { return codec::sparse::message_bytes(common, slices_[k]); };
   const std::size_t before = is_pipelined ? size_field_bytes : 0;
   const std::size_t after = is_pipelined ? bytes(rank()) : 0;
@@ -180,9 +179,18 @@ void SparseAllReduce::post(long tag, const Message& message, std::span<const std
       {Channel::average, outbox_.tag(tag), message, others_, others_, 0, ends, sizes_, is_timed});
 }
 
+// A budget does not cover the padding at cuts, which could use up all of it in a small model with many
+// tensors. The plan sees that padding as a slower link, as it does the headers of packets.
 double SparseAllReduce::message_bytes() const {
-  return sent_.ends.empty() ? static_cast<double>(sent_.slices.front().bytes().size())
-                            : static_cast<double>(sent_.ends.back()) / static_cast<double>(sent_.ends.size());
+  double padding = 0;
+  for (const MessageWriter& slice : sent_.slices) {
+    padding += static_cast<double>(slice.bytes().size() -
+                                   codec::sparse::message_bytes(slice.format(), slice.range().size));
+  }
+  if (sent_.ends.empty()) return static_cast<double>(sent_.slices.front().bytes().size()) - padding;
+  const double slices_per_message = sent_.slicing == Slicing::pipelined ? 2 : 1;
+  return static_cast<double>(sent_.ends.back()) / static_cast<double>(sent_.ends.size()) -
+         slices_per_message * padding / static_cast<double>(sent_.slices.size());
 }
 
 double SparseAllReduce::confirmed_s() const {

@@ -35,7 +35,7 @@ class SparseAllReduce {
 
   // The round that has been sent.
   [[nodiscard]] Slicing sent_slicing() const { return sent_.slicing; }
-  // Returns the mean size of the first message to each rank.
+  // Returns the mean size of the first message to each rank, without the padding at cuts.
   [[nodiscard]] double message_bytes() const;
   void add_sent(Chunk chunk, float weight, Buffer sum) const;
   // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
@@ -84,7 +84,7 @@ class SparseAllReduce {
 
   [[nodiscard]] std::size_t rank() const { return static_cast<std::size_t>(node_.engine.rank()); }
   [[nodiscard]] codec::sparse::Extent extent(Chunk range) const;
-  [[nodiscard]] codec::sparse::Format format(const codec::sparse::Extent& extent) const;
+  [[nodiscard]] codec::sparse::Format format(std::size_t elements) const;
   // Returns the part of the sent message that has the range of slice `k`, which may be the whole model.
   [[nodiscard]] const codec::sparse::MessageWriter& sent_slice(std::size_t k) const {
     return sent_.slices[sent_.slicing == Slicing::none ? 0 : k];

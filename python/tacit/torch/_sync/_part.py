@@ -74,6 +74,8 @@ class Part:
         self._loads = Loads(self._sampler)
         self._gradients = self._sampler.gradients()  # of the latest step
         self._driver = Driver(replica, ranks, collectives, self.method, circumstances, self._loads)
+        self._saved_step = 0
+        self._may_warn_of_lag = collectives.network.rank == 0
         self._is_updating = False  # within the optimizer's step
         self._comparison: Comparison | None = None
         if ranks.rank == 0:
@@ -218,12 +220,15 @@ class Part:
         return not self.has_shared_model and self._loads.have_replaced_weights()
 
     def before_save(self) -> None:
-        """Show the shared model, or else warn if the weights are unlike the other sites'.
+        """Show any shared model, and warn if the weights lack much of the sites' training.
 
         Any rank may call this alone.
         """
         if self._edits:
             self._edits.show_shared()
+            if self.steps > self._saved_step + 1:  # otherwise it is a moving average
+                self._warn_if_lagging()
+            self._saved_step = self.steps
         elif self._comparison:
             self._comparison.warn_if_far()
 
@@ -255,15 +260,15 @@ class Part:
 
     def _warn_if_lagging(self) -> None:
         """The mean of the sites' unsent updates is shortest if they are independent."""
-        network = self._collectives.network
         lookahead = self._driver.lookahead
-        if lookahead is None or network.rank > 0 or self.steps < _MIN_JUDGED_STEPS:
+        if lookahead is None or not self._may_warn_of_lag or self.steps < _MIN_JUDGED_STEPS:
             return
-        if lookahead.state.lag() / math.sqrt(len(network.sites)) > _MAX_LAG:
+        if lookahead.state.lag() / math.sqrt(len(self._collectives.network.sites)) > _MAX_LAG:
+            self._may_warn_of_lag = False
             warn(
-                "a large part of this run's updates has not been sent, so the final model may be "
-                "much worse than the logged loss says. Evaluate the saved model. To close the gap, "
-                "train for more steps, let the learning rate decay to zero, or use a faster link"
+                f"after {self.steps} steps, a large part of the updates has not been sent, so a "
+                "model that is saved now may be much worse than the logged loss says. The gap "
+                "closes with more steps, a learning rate that decays to zero, or a faster link"
             )
 
     def _begin_step(self) -> None:

@@ -68,17 +68,14 @@ std::size_t message_bytes(Format format, const Extent& extent) {
   return bytes;
 }
 
-Format format_within(const Extent& extent, double budget) {
-  const std::size_t elements = extent.range.size;
-  const auto fits = [&](std::size_t bytes) {
-    return 8 * static_cast<double>(bytes) <= budget * static_cast<double>(elements);
+Format format_within(std::size_t elements, double budget) {
+  const auto fits = [&](Format format) {
+    return 8 * static_cast<double>(message_bytes(format, elements)) <= budget * static_cast<double>(elements);
   };
   Format format{1};
   // Bit planes are padded to 8 groups, so fewer groups would only need longer codes.
-  for (; format.group_size < Format::max_group_size && format.groups_in(elements) > 8; ++format.group_size) {
-    // Cuts only add bytes, and the first test is much faster.
-    if (fits(message_bytes(format, elements)) && fits(message_bytes(format, extent))) break;
-  }
+  while (!fits(format) && format.group_size < Format::max_group_size && format.groups_in(elements) > 8)
+    ++format.group_size;
   return format;
 }
 

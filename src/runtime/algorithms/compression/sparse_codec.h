@@ -41,10 +41,7 @@ inline std::size_t message_bytes(Format format, std::size_t elements) {
 
 // Returns the most precise format within a budget of bits per element. The message exceeds the budget only if
 // none is smaller.
-Format format_within(const Extent& extent, double budget);
-inline Format format_within(std::size_t elements, double budget) {
-  return format_within(Chunk{0, elements}, budget);
-}
+Format format_within(std::size_t elements, double budget);
 inline std::size_t bytes_within(std::size_t elements, double budget) {
   return message_bytes(format_within(elements, budget), elements);
 }

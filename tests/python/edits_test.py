@@ -305,6 +305,96 @@ def test_a_site_that_also_skips_its_scheduler_stops_the_job():
         assert "has also skipped scheduler.step()" in one["error"]
 
 
+def handle_bad_gradients(policy):
+    """The second site has a bad batch in one step. Return a checksum, and any rollback's error."""
+    model = DistributedDataParallel(make_model())
+    optimizer = adam(model.parameters())
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.5, 1000)
+    backup = [parameter.detach().clone() for parameter in model.parameters()]
+    error = 0
+    for step in range(30):
+        is_bad = step == 20 and (rank() == 1 or policy == "roll back")
+        factor = 1e25 if policy == "overflowing norm" else torch.nan
+        if step == 15:  # a leftover pass
+            loss_of(model, 99).backward()
+        optimizer.zero_grad()
+        (loss_of(model, step) * (factor if is_bad else 1)).backward()
+        is_finite = nn.utils.clip_grad_norm_(model.parameters(), 1).isfinite().float()
+        if policy == "agree":
+            dist.all_reduce(is_finite, dist.ReduceOp.MIN)
+        if not is_finite and policy == "roll back":
+            for parameter, saved in zip(model.parameters(), backup):
+                parameter.data.copy_(saved)
+        if not is_finite:
+            optimizer.zero_grad()
+        if policy == "drop a micro-batch":
+            loss_of(model, 100 + step).backward()
+        if is_finite or policy in ("step anyway", "drop a micro-batch"):
+            optimizer.step()
+        if is_finite or policy != "agree":
+            scheduler.step()
+        if step == 20 and policy == "roll back":
+            error = max(
+                float((p.data - old).abs().max()) for p, old in zip(model.parameters(), backup)
+            )
+    return checksum_of(model.parameters()), error
+
+
+@pytest.mark.parametrize(
+    "policy", ["agree", "step anyway", "drop a micro-batch", "overflowing norm", "roll back"]
+)
+def test_other_ways_to_handle_bad_gradients_keep_one_model(policy):
+    ranks = launch.attempt(handle_bad_gradients, flags=launch.sparse(), policy=policy)
+    first, second = launch.results_of(ranks)
+    assert first == second and first[1] == 0
+
+
+def perturb(noises):
+    """Back up all weights, perturb the first few, and restore all. Return the final losses."""
+    losses = []
+    for noise, count in noises:
+        model = DistributedDataParallel(wide_model())
+        optimizer = adam(model.parameters())
+        generator = torch.Generator().manual_seed(0)
+        for step in range(40):
+            backup = [p.detach().clone() for p in model.parameters()] if noise is not None else []
+            for parameter in list(model.parameters())[:count]:
+                parameter.data += noise * torch.randn(parameter.shape, generator=generator)
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+            for parameter, saved in zip(model.parameters(), backup):
+                parameter.data.copy_(saved)
+            optimizer.step()
+        losses.append(validate(model))
+    return losses
+
+
+def test_restoring_a_copy_of_the_shared_model_before_the_step_loses_nothing():
+    noises = [(None, 0), (0, 0), (1e-3, 1), (3e-3, 6)]
+    ranks = launch.attempt(perturb, flags=fixed_plan(period=4, density=0.1), noises=noises)
+    plain, *others = launch.results_of(ranks)[0]
+    assert others == pytest.approx(3 * [plain], rel=0.15)
+
+
+def change_between_passes(change):
+    model = DistributedDataParallel(wide_model())
+    optimizer = adam(model.parameters())
+    for step in range(30):
+        optimizer.zero_grad()
+        for index in range(2):
+            loss_of(model, 2 * step + index).backward()
+        for parameter in model.parameters():
+            parameter.data.mul_(0.95) if change == "scale" else parameter.data.clamp_(-0.03, 0.03)
+        optimizer.step()
+    return checksum_of(model.parameters())
+
+
+@pytest.mark.parametrize("change", ["scale", "clamp"])
+def test_a_function_of_the_own_weights_does_not_enter_the_shared_model(change):
+    ranks = launch.attempt(change_between_passes, flags=launch.sparse(), change=change)
+    assert len(set(launch.results_of(ranks))) == 1
+
+
 def discard_gradients_by_design():
     model = DistributedDataParallel(make_model())
     optimizer = adam(model.parameters())

@@ -14,17 +14,21 @@ from torch.optim import Optimizer
 
 from .._job._collectives import SKIPPED_SCHEDULER, Collectives
 from .._replica import _shards
-from .._replica._masters import optimized_parameters
 from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from .._sync._part import Part
 
-_ROUTINE_STEPS = 32  # for which a script that has discarded finite gradients may do so again
+_ROUTINE_STEPS = 32  # a script that discards gradients twice within these does so by design
+_FIRST_STEPS = 2  # in which that cannot be known yet
 
 
 class _History:
     """What the script does with one optimizer."""
 
     def __init__(self) -> None:
-        self.discarded_step = -math.inf  # the last in which it has dropped gradients by design
+        self.reductions = 0  # the averaged backward passes of the last real step
+        self.examined: object = None  # the last gradients that it has discarded
+        self.routine_steps = collections.deque([-math.inf], maxlen=2)  # with such discards
         self.schedulers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.position = 0  # the sum of the schedulers' counts, at the last real step
         self.advances = collections.deque([0], maxlen=2)  # of that sum, in recent steps
@@ -41,6 +45,7 @@ class Skips:
     def __init__(self, collectives: Collectives) -> None:
         self.has_scaler = False
         self._collectives = collectives
+        self._calls = 0  # of collectives, at the end of the last backward pass
         self._histories: weakref.WeakKeyDictionary[Optimizer, _History] = (
             weakref.WeakKeyDictionary()
         )
@@ -48,21 +53,31 @@ class Skips:
     def add_scheduler(self, scheduler: Any) -> None:
         self._history_of(scheduler.optimizer).schedulers.add(scheduler)
 
-    def is_skipped(self, optimizer: Optimizer, step: int, ranks: Ranks) -> bool:
+    def after_backward(self) -> None:
+        self._calls = self._collectives.calls
+
+    def is_skipped(self, part: Part, ranks: Ranks) -> bool:
         """Return whether `zero_grad` ends a skipped step, given that it drops averaged gradients.
 
         Some scripts drop gradients by design, such as those of a GAN's discriminator from the
-        generator's loss. With FSDP, the call is collective within the site.
+        generator's loss, or those of one micro-batch. If a collective has followed the backward
+        pass, it may have told all sites to skip, so those with finite gradients must act alike.
+        With FSDP, the call is collective within the site.
         """
-        history = self._history_of(optimizer)
-        is_routine = step <= history.discarded_step + _ROUTINE_STEPS
-        if self.has_scaler or is_routine or _has_finite_gradients(optimizer, ranks):
-            history.discarded_step = step
+        history = self._history_of(part.replica.optimizer)
+        gradients = part.steps, part.reductions
+        if self.has_scaler or part.reductions < history.reductions or gradients == history.examined:
+            return False
+        history.examined = gradients
+        is_routine = part.steps <= history.routine_steps[0] + _ROUTINE_STEPS
+        may_be_agreed = self._collectives.calls > self._calls and part.steps >= _FIRST_STEPS
+        if is_routine or (not may_be_agreed and _has_usable_gradients(part.replica, ranks)):
+            history.routine_steps.append(part.steps)
             return False
         history.skipped_steps += 1
         return True
 
-    def before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer, reductions: int) -> None:
         """Raise Error if only this site's scheduler has missed the skipped steps."""
         history = self._history_of(optimizer)
         position = sum(scheduler.last_epoch for scheduler in history.schedulers)
@@ -72,7 +87,8 @@ class Skips:
         history.skipped_steps = 0
         if not skipped_steps:
             history.advances.append(advance)
-        elif advance < min(history.advances) * (1 + skipped_steps):
+            history.reductions = reductions or history.reductions
+        elif advance < min(history.advances) * (skipped_steps + bool(reductions)):
             # The other sites join this call only if they have skipped the same steps.
             self._collectives.run(SKIPPED_SCHEDULER)
 
@@ -80,10 +96,10 @@ class Skips:
         return self._histories.setdefault(optimizer, _History())
 
 
-def _has_finite_gradients(optimizer: Optimizer, ranks: Ranks) -> bool:
-    parameters = optimized_parameters(optimizer)
+def _has_usable_gradients(replica: Replica, ranks: Ranks) -> bool:
+    """Clipping leaves only zeros if the gradients' norm has overflowed."""
+    parameters = replica.parameters.values()
     gradients = [_shards.local(p.grad) for p in parameters if p.grad is not None]
     dense = [one.coalesce().values() if one.is_sparse else one for one in gradients]
-    is_finite = bool(torch.nn.utils.get_total_norm(dense).isfinite())
-    is_sharded = any(hasattr(parameter, "device_mesh") for parameter in parameters)
-    return all(ranks.gather(is_finite)) if is_sharded else is_finite
+    norm = float(torch.nn.utils.get_total_norm(dense))
+    return 0 < (sum(ranks.gather(norm)) if replica.is_sharded else norm) < math.inf

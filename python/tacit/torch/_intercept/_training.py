@@ -207,6 +207,7 @@ class Training:
         models = [one for module, one in self._models.items() if one.after_backward(module, loss)]
         self._update_parts(models)
         self._report_gradients(models, loss)
+        self.skips.after_backward()
         if self.usage.step.bit_count() == 1:  # 1, 2, 4, ...
             for model in self._replicated_models().values():
                 model.measure_gradients()
@@ -253,14 +254,16 @@ class Training:
                 self._require_all_ranks(f"the loss over gathered features ({model.features})")
         self._weights = self.usage.weights
         self.usage.is_distributing = optimizer in self._dividing
-        self.skips.before_step(optimizer)
-        self._begin_step(optimizer, awaits_closure)
+        parts = self._parts_of(optimized_parameters(optimizer))
+        reductions = max((part.reductions for part in parts), default=0)
+        self.skips.before_step(optimizer, reductions + awaits_closure)
+        self._begin_step(optimizer, may_be_overwritten=awaits_closure)
 
-    def _begin_step(self, optimizer: Optimizer, awaits_closure: bool = False) -> None:
+    def _begin_step(self, optimizer: Optimizer, may_be_overwritten: bool) -> None:
         wrapped = self._wrapped_parts()
         for part in self._parts_of(optimized_parameters(optimizer)):
             if part.stage != Stage.IDLE or part in wrapped:
-                part.before_step(awaits_closure)
+                part.before_step(may_be_overwritten)
         self._running.add(optimizer)
 
     def cancel_step(self, optimizer: Optimizer) -> None:
@@ -305,12 +308,11 @@ class Training:
         if not (parts := self._awaiting_step()):
             return
         ids = set(map(id, parameters))
-        for optimizer in dict.fromkeys(part.replica.optimizer for part in parts if part.ids <= ids):
-            if optimizer in self._running:  # in a closure
-                continue
-            if self.skips.is_skipped(optimizer, self.usage.step, self.ranks):
+        for optimizer, part in {part.replica.optimizer: part for part in parts}.items():
+            is_dropped = part.ids <= ids and optimizer not in self._running  # as in a closure
+            if is_dropped and self.skips.is_skipped(part, self.ranks):
                 with without_gradients(optimizer):
-                    self._begin_step(optimizer)
+                    self._begin_step(optimizer, may_be_overwritten=True)
                     self.after_step(optimizer)
 
     def synchronizes(self, optimizer: Optimizer) -> bool:

@@ -129,6 +129,7 @@ class Collectives:
     Attributes:
         network: The job's network.
         survivors: Its members.
+        calls: The number of collectives on the main thread so far.
         clock: Counts the points at which DDP would have synchronized all ranks.
         count_pending_steps: Returns the field of `Call`.
         timeout_s: The time without progress after which a wait in training fails.
@@ -138,6 +139,7 @@ class Collectives:
     def __init__(self, network: Network) -> None:
         self.network = network
         self.survivors = Survivors(network)
+        self.calls = 0
         self.clock = 0
         self.count_pending_steps: Callable[[], int] = lambda: 0
         self.timeout_s = 1800.0
@@ -193,6 +195,7 @@ class Collectives:
         if self._recording.generations is not None:
             self._recording.generations.add(call.generation)
         if _is_main_thread():
+            self.calls += 1
             self.waits.collectives_s += time.monotonic() - begin_s
         return result
 
@@ -229,8 +232,14 @@ class Collectives:
             if channel.header is None:
                 continue
             call = Call(*channel.header)
-            if call.clock + (0 if is_stalled else call.pending_steps) < self.clock:
+            if call.clock + call.pending_steps < self.clock:
                 raise self._mismatch(peer, call, "has continued to train")
+            if is_stalled and call.clock < self.clock:
+                raise Error(
+                    f"{self.network.name(peer)} has reached {_describe(call)} without the step "
+                    "that this site has taken. If the script skips a step, let it call "
+                    "zero_grad() right away, or all-reduce the decision to skip"
+                )
 
     def _exchange_parts(
         self, context: _Context, payloads: list[Payload], combine: Combine, sizes: dict[int, int]

@@ -6,6 +6,7 @@ docs/concepts/edits.md has the table of states that `Edits` implements.
 import collections
 import contextlib
 import enum
+import itertools
 import math
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -23,7 +24,7 @@ from ._state import Holding, State
 _RECENT_ROUNDS = 64
 _RECURRING = 3  # edits in those rounds
 _USUAL_LOAD_STEPS = 8  # a more frequent load is a part of the training rule
-_FORWARD_CHECKS = 1, 2, 4, 32  # the steps that show which weights the forward pass changes
+_CHECKED_STEPS = 1, 2, 4, 32  # these show what the script does to the own weights in every step
 _LARGE_FRACTION = 0.05  # of the model
 _TILE = 1024
 
@@ -135,6 +136,8 @@ class Edits:
         self._versions = self._read_versions()
         self._load_steps = dict.fromkeys(Load, -math.inf)  # the latest of each kind
         self._newly_frozen: set[int] = set()
+        self._perturbation_norm = 0.0  # of the last edit that was undone after its backward pass
+        self._restores_shared = False  # the script copies the shared model back before each step
         # The following have the indices of segments.
         self._dtypes = [weights.dtype for weights in state.table.weights]  # of the own weights
         self._pending: dict[int, torch.Tensor] = {}  # replacements for parts of the shared model
@@ -168,7 +171,7 @@ class Edits:
         if self.phase in (Phase.OWN, Phase.LEFT):
             self._show_own()
         is_first_pass = self.phase in (Phase.OWN, Phase.UPDATING) and self._forwards == 1
-        if is_first_pass and self._steps in _FORWARD_CHECKS:
+        if is_first_pass and self._steps in _CHECKED_STEPS:
             with self._state.access():
                 for index in self._compare_with_own():
                     self._forward_zeros[index] = self._state.weights(index) == 0
@@ -176,7 +179,7 @@ class Edits:
     def after_backward(self, is_reduced: bool) -> None:
         """An edit may be a perturbation, which the script now undoes."""
         if is_reduced and self.phase == Phase.SHARED:
-            self._trains_in_eval_mode = True
+            self._trains_in_eval_mode |= not all(module.training for module in self._replica.module)
         if self.phase == Phase.OWN and self._pending and not self._exposed:
             with self._state.access():
                 segments = self._state.table.segments
@@ -190,17 +193,24 @@ class Edits:
                     self._changes[index] = self._keep(self._change_of(index))
                     self._state.set_weights(index, self._edited(index))
 
-    def before_step(self, awaits_closure: bool = False) -> None:
-        """The script may have overwritten the own weights between two passes."""
+    def before_step(self, may_be_overwritten: bool = False) -> None:
+        """Look for overwrites of the own weights if there is any sign of one."""
         if self.phase in (Phase.SYNCHRONOUS, Phase.UPDATING):
             return
-        if self.phase == Phase.OWN and self._forwards + awaits_closure > 1:
-            with self._state.access(follows_parameters=True):
-                self._show_own()
-                differences = self._compare_with_own()
-                if overwritten := self._find_overwritten(differences):
-                    self._leave(differences, overwritten)
+        was_own = self.phase == Phase.OWN
+        earlier_norm = _norm_of(self._differences.values())
         self._show_own()
+        is_undone = was_own and _norm_of(self._differences.values()) < earlier_norm / 2
+        if is_undone:
+            self._perturbation_norm = earlier_norm
+        has_sign = may_be_overwritten or self._forwards > 1 or is_undone or self._restores_shared
+        if was_own and (has_sign or self._steps in _CHECKED_STEPS):
+            with self._state.access(follows_parameters=True):
+                differences = self._compare_with_own()
+                if overwritten := self._find_overwritten(differences, has_sign):
+                    self._restores_shared |= not has_sign
+                    self._leave(differences, overwritten)
+                    self._show_own()
         self.phase = Phase.UPDATING
 
     def cancel_step(self) -> None:
@@ -397,24 +407,58 @@ class Edits:
             pending[index] = self._keep(edited)
         self._differences = _nonzero(changed, measures)
         self._pending = {index: pending[index] for index in self._differences}
-        norm = math.sqrt(sum(difference.square for difference in self._differences.values()))
-        self._is_replacing = self._is_rollback(norm, len(self._rewritten()), self._loads.kind)
+        norm = _norm_of(self._differences.values())
+        is_perturbation = norm < 2 * self._perturbation_norm and self._loads.kind != Load.RETURN
+        is_rollback = self._is_rollback(norm, len(self._rewritten()), self._loads.kind)
+        self._is_replacing = is_rollback and not is_perturbation
 
     def _compare_with_own(self) -> dict[int, _Difference]:
         state = self._state
         suspects = sorted({*state.kernels.compare_own(state.vectors), *self._touched()})
         return _nonzero(suspects, [_measure(state.weights(k), self._own(k)) for k in suspects])
 
-    def _find_overwritten(self, differences: dict[int, _Difference]) -> list[int]:
-        """Return the segments whose change is an edit, rather than a part of the site's update."""
+    def _find_overwritten(
+        self, differences: dict[int, _Difference], expects_edits: bool = True
+    ) -> list[int]:
+        """Return the segments whose change is not a part of the site's update."""
         others = {k: one for k, one in differences.items() if k not in self._forward_zeros}
-        norm = math.sqrt(sum(difference.square for difference in others.values()))
+        if not others:
+            return []
+        is_shared = [
+            (self._state.weights(k) == rounded(self._edited(k), self._dtypes[k])).all()
+            for k in others
+        ]
+        restored = list(itertools.compress(others, torch.stack(is_shared).tolist()))
+        if not expects_edits:
+            return restored
+        others = {k: one for k, one in others.items() if k not in restored}
         limit = self.overwrites.max_usual_norm
-        if norm and not limit:  # no mean has arrived yet
+        if not limit:  # no mean has arrived yet
             limit = _LARGE_FRACTION * float(self._state.vectors.shared.norm())
-        if norm > limit:
+        if _norm_of(others.values()) > limit and not self._derive_from_own(others):
             return list(differences)
-        return [index for index, difference in others.items() if not difference.has_others]
+        return restored + [k for k, difference in others.items() if not difference.has_others]
+
+    def _derive_from_own(self, indices: Iterable[int]) -> bool:
+        """Return whether segments hold the own weights, apart from a factor and a clamp.
+
+        Such values differ between the sites, so they must not enter the shared model.
+        """
+        squares = []
+        for index in indices:
+            values = self._state.weights(index)
+            own = self._own(index)
+            low, high = values.aminmax()
+            is_inside = (low < values) & (values < high) & (values != 0)
+            offset = (own - self._edited(index)) * is_inside
+            values = values * is_inside
+            own = own * is_inside
+            factor = values.dot(own) / own.dot(own).clamp(min=torch.finfo(own.dtype).tiny)
+            squares.append(
+                torch.stack([part.dot(part) for part in (values - factor * own, offset, values)])
+            )
+        unexplained, offset_square, square = torch.stack(squares).sum(0).tolist()
+        return bool(unexplained < offset_square / 4 and unexplained <= square / 100)
 
     def _without_own(self, index: int) -> torch.Tensor:
         """Return a segment's values, with the shared model in place of any own weights.
@@ -516,10 +560,16 @@ class Edits:
         for index in list(indices):
             own = self._own(index)
             change = self._changes.pop(index, None)
-            self._state.set_weights(index, own if change is None else own + change.to(own))
+            if change is not None and not self._is_replacing:
+                own = own + change.to(own)
+            self._state.set_weights(index, own)
 
     def _keep(self, values: torch.Tensor) -> torch.Tensor:
         return self._state.placement.keep(values)
+
+
+def _norm_of(differences: Iterable[_Difference]) -> float:
+    return math.sqrt(sum(difference.square for difference in differences))
 
 
 def _measure(actual: torch.Tensor, expected: torch.Tensor) -> torch.Tensor:

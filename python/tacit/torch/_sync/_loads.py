@@ -64,11 +64,12 @@ class Loads:
         else:
             self._overwritten = _Overwritten.OTHER_WEIGHTS
 
-    def after_load(self) -> None:
+    def after_load(self, has_written: bool) -> None:
+        """A load that is not strict may have left all parameters alone."""
         loaded = self._sampler.weights()
         self.was_idle = _distance(loaded, self._before_load) == 0
         if self.was_idle:
-            self._has_reloaded |= self._change is None
+            self._has_reloaded |= has_written and self._change is None
         elif self._change is None:
             self._change = _Change(self._before_load, loaded)
         elif _distance(loaded, self._change.before) == 0:

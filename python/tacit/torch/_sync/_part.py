@@ -51,6 +51,7 @@ class Part:
         ids: The identities of the parameters.
         stage: That of the current step.
         steps: The completed steps.
+        reductions: The backward passes since the last one whose gradients the site has averaged.
         method: The properties of the job's method.
         has_equal_weights: Whether the sites are certain to compute gradients at the same weights.
     """
@@ -63,6 +64,7 @@ class Part:
         self.ids = set(map(id, replica.parameters.values()))
         self.stage = Stage.COMPUTED
         self.steps = 0
+        self.reductions = 0
         self.method = method_flags(settings.method, settings.steps_per_epoch)
         self.has_equal_weights = circumstances.needs_equal_weights or (
             MethodFlag.EQUAL_WEIGHTS in self.method and MethodFlag.LOOKAHEAD not in self.method
@@ -121,11 +123,14 @@ class Part:
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
         self._loads.before_load(self.before_access)
+        versions = [parameter._version for parameter in self.replica.parameters.values()]
         with contextlib.ExitStack() as stack:
             if self._edits:
                 stack.enter_context(self._edits.ignoring_operations(lambda: self._loads.was_idle))
             yield
-            self._loads.after_load()
+            self._loads.after_load(
+                has_written=versions != [p._version for p in self.replica.parameters.values()]
+            )
 
     def freeze(self, ids: Collection[int]) -> None:
         """Keep late updates away from parameters that are no longer trained."""
@@ -137,6 +142,7 @@ class Part:
         """Average the gradients if the site has just done so, and the method requires it."""
         if loss is not None and MethodFlag.LOSS in self.method:
             self._losses.append(loss)
+        self.reductions += is_reduced
         if self.stage == Stage.IDLE:
             self.stage = Stage.COMPUTED
         if is_reduced and self._driver.precedes_optimizer and self.stage != Stage.BEGUN:
@@ -144,10 +150,10 @@ class Part:
         if self._edits:
             self._edits.after_backward(is_reduced)
 
-    def before_step(self, awaits_closure: bool = False) -> None:
+    def before_step(self, may_be_overwritten: bool = False) -> None:
         self._is_updating = True
         if self._edits:
-            self._edits.before_step(awaits_closure)
+            self._edits.before_step(may_be_overwritten)
 
     def cancel_step(self) -> None:
         self._is_updating = False
@@ -167,6 +173,7 @@ class Part:
             self._driver.precedes_optimizer = False
         self.stage = Stage.IDLE
         self.steps += 1
+        self.reductions = 0
         if self._comparison:
             self._comparison.after_step(self.steps, is_edited)
         self._loads.after_step()

@@ -57,7 +57,7 @@ class Mirrors : public testing::Test {
 
   void install(const Manifest& files) {
     validate(files, {root_});
-    paths().install(files, paths().find_outdated(files), {}, Save{.source = source},
+    paths().install({files, Save{.source = source}}, paths().find_outdated(files), {},
                     [this](const Manifest& outdated) { download(outdated); });
   }
 

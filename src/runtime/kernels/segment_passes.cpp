@@ -258,8 +258,8 @@ void add_messages(const tacit_state& state, const tacit_messages& messages, cons
     pass.weight_decay_count = 1;
     const std::size_t stride = tile_size(terms.empty() ? 0 : messages.group_size);
     for (std::size_t at = 0; at < segment.size; at += stride) {
-      const Buffer tile{vector + segment.offset + at, std::min(stride, segment.size - at)};
-      update_shared(pass, segment.first + at, tile);
+      float* const tile = vector + segment.offset + at;
+      update_shared(pass, segment.first + at, {tile, std::min(stride, segment.size - at)});
     }
   });
 }

@@ -93,7 +93,7 @@ bool ShareClient::copy_current_files(const ShareConnection& server, const std::s
         host_name(), conflict->problem, conflict->takeover, offer.keep_command));
     return false;
   }
-  paths.install(offer.files, outdated, abandoned, offer.save, [&](const Manifest& needed) {
+  paths.install(offer, outdated, abandoned, [&](const Manifest& needed) {
     download(server, mirror, needed, "copying " + settings_.names);
   });
 

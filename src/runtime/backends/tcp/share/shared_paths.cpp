@@ -128,15 +128,15 @@ bool SharedPaths::is_superseded(const Entry& copy) const {
 
 // Only the first machine's script deletes old checkpoints. A copy that remained here might be the one from
 // which this machine's script resumes.
-void SharedPaths::install(const Manifest& files, const Manifest& outdated, Manifest abandoned,
-                          const Save& save, const Fetch& fetch) {
-  const Manifest redirected = redirect_links(files, outdated);
+void SharedPaths::install(const Offer& offer, const Manifest& outdated, Manifest abandoned,
+                          const Fetch& fetch) {
+  const Manifest redirected = redirect_links(offer.files, outdated);
   for (const Entry& copy : ledger_.copies) {
-    if (!find_path(files, copy) && is_own_copy(copy)) abandoned.push_back(copy);
+    if (!find_path(offer.files, copy) && is_own_copy(copy)) abandoned.push_back(copy);
   }
   replace(redirected, abandoned, fetch);
-  ledger_.source = save.source;
-  ledger_.known_save = latest_ && !save.includes(latest_->save) ? latest_->save.id() : 0;
+  ledger_.source = offer.save.source;
+  ledger_.known_save = latest_ && !offer.save.includes(latest_->save) ? latest_->save.id() : 0;
   finish();
 }
 

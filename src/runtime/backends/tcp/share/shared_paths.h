@@ -2,6 +2,7 @@
 #pragma once
 
 #include "backends/tcp/share/mirror.h"
+#include "backends/tcp/share/transfer.h"
 
 namespace tacit::tcp {
 
@@ -24,10 +25,9 @@ class SharedPaths {
   // Returns whether the mirror's latest checkpoint has replaced one of the ledger's copies.
   [[nodiscard]] bool is_superseded(const Entry& copy) const;
 
-  // Writes the `outdated` entries of the first machine's `files`. Clears away the `abandoned` files, and
-  // tacit's copies of any that the first machine lacks. `save` is that of the first machine's offer.
-  void install(const Manifest& files, const Manifest& outdated, Manifest abandoned, const Save& save,
-               const Fetch& fetch);
+  // Writes the `outdated` entries of the first machine's offer. Clears away the `abandoned` files, and
+  // tacit's copies of any that the first machine lacks.
+  void install(const Offer& offer, const Manifest& outdated, Manifest abandoned, const Fetch& fetch);
   // Returns to a checkpoint of the mirror, and moves aside the parts of later ones.
   void restore(const Checkpoint& checkpoint);
   // Returns the files that have been moved to an aside directory to their former places.

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 
 import job
 import launch
@@ -196,6 +197,27 @@ def test_a_channels_last_tensor_is_trained_in_place():
     weights, is_in_place = train_in_format(torch.channels_last)
     assert is_in_place and weights.any()
     assert torch.equal(weights, train_in_format(torch.contiguous_format)[0])
+
+
+def test_a_tensor_subclass_is_trained_through_a_copy():
+    from torch.testing._internal.two_tensor import TwoTensor
+
+    class Wrapped(TwoTensor):
+        """Has no memory of its own, like the weights of float8 training."""
+
+        @classmethod
+        def __torch_dispatch__(cls, operator, types, args, kwargs=None):
+            inner = tree_map_only(cls, lambda tensor: tensor.a, args)
+            result = operator(*inner, **kwargs or {})
+            return cls(result, result) if operator.is_view else result
+
+    inner = torch.zeros(10)
+    site = LoneSite(torch.nn.ParameterList([Wrapped(inner, inner)]), lone_rank())
+    for step in range(2):
+        site.begin_step()
+        inner += step == 0
+        site.end_step(Format(1))
+    assert inner.tolist() == 10 * [1.5]  # with the lead
 
 
 def fail_in_a_pass():

@@ -87,6 +87,7 @@ class HostBuffer:
     """Memory for one transfer to or from a device at a time. The caller waits for the device."""
 
     def __init__(self, device: torch.device) -> None:
+        self._device = device
         self._is_pinned = _streams.has_streams(device)
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -97,6 +98,10 @@ class HostBuffer:
                 capacity, dtype=torch.uint8, device="cpu", pin_memory=self._is_pinned
             )
         return self._memory[:size]
+
+    def upload(self, taken: torch.Tensor) -> torch.Tensor:
+        """Begin to copy the result of `take` to the device."""
+        return taken.to(self._device, non_blocking=self._is_pinned)
 
     def download(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         """Begin to copy flat tensors to the host. Those with larger elements must come first."""

@@ -57,8 +57,8 @@ class Segment(NamedTuple):
 class Table:
     """The segments that a rank holds, with the addresses of their weights.
 
-    The kernels access the script's tensors in place. A tensor with another device, type or order
-    has a stand-in, which `load` and `store` copy.
+    The kernels access the script's tensors in place. A tensor with another device, class, type or
+    order has a stand-in, which `load` and `store` copy.
 
     Args:
         segments: This rank's.
@@ -88,7 +88,8 @@ class Table:
         self._stand_ins = []
         for shard in shards:
             dtype = shard.dtype if shard.dtype in DTYPES else torch.float32
-            if shard.is_contiguous() and (shard.device, shard.dtype) == (self.device, dtype):
+            is_dense = type(shard) is torch.Tensor and shard.is_contiguous()
+            if is_dense and (shard.device, shard.dtype) == (self.device, dtype):
                 flat.append(shard.view(-1))
             else:
                 flat.append(torch.empty(shard.numel(), dtype=dtype, device=self.device))

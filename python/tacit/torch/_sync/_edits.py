@@ -296,11 +296,13 @@ class Edits:
             is_large or has_zeros or self._newly_frozen
         )
         self._update_frozen()
-        with state.access():
-            for index in self._all() if is_rollback else self._touched():
-                self._commit_segment(index, is_rollback, is_large)
-            if is_reload and state.vectors.progress is not None:  # it may hold a spike
-                state.drop_progress()
+        affected = self._touched() if state.is_available() else ()
+        if affected or is_rollback:
+            with state.access():
+                for index in self._all() if is_rollback else affected:
+                    self._commit_segment(index, is_rollback, is_large)
+        if is_reload and state.vectors.progress is not None:  # it may hold a spike
+            state.drop_progress()
         self._limits.constrained.update(
             state.table.segments[index].tensor
             for index, difference in self._differences.items()

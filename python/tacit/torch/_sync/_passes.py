@@ -224,7 +224,7 @@ class Passes:
         else:
             buffer = self._uploads.take(sum(sizes))
             self._read_inputs(request, source, view(buffer))
-            buffer = buffer.to(self._state.device, non_blocking=True)
+            buffer = self._uploads.upload(buffer)
         return view(self._ranks.broadcast(buffer))
 
     def _read_inputs(self, request: Request, source: Pass, inputs: _Inputs) -> None:

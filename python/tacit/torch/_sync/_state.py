@@ -77,12 +77,12 @@ class State:
     def is_available(self) -> bool:
         """Return whether the tensors exist. The script may free or resize them after training."""
         shards = list(map(_shards.local, self._replica.weights().values()))
-        addresses: list[object] = [(one.data_ptr(), one.dtype, one.stride()) for one in shards]
+        addresses = list(map(_address_of, shards))
         sizes = list(map(torch.numel, shards))
         if sizes != self._sizes:
             return False
         if addresses != self._addresses:  # a stale address would corrupt memory
-            if any(shard.numel() and not shard.untyped_storage().data_ptr() for shard in shards):
+            if any(map(_is_freed, shards)):
                 return False
             self._addresses = addresses
             with _computing(self.device):
@@ -258,6 +258,19 @@ def _computing(device: torch.device) -> Iterator[None]:
     """Compute in float32, whatever the script has selected."""
     with torch.inference_mode(False), torch.no_grad(), torch.autocast(device.type, enabled=False):
         yield
+
+
+def _address_of(shard: torch.Tensor) -> object:
+    try:
+        return shard.data_ptr(), shard.dtype, shard.stride()
+    except RuntimeError:  # a subclass without storage
+        return id(shard)
+
+
+def _is_freed(shard: torch.Tensor) -> bool:
+    """A subclass, such as one for float8 training, may never have memory of its own."""
+    is_plain = type(shard) in (torch.Tensor, torch.nn.Parameter)
+    return is_plain and shard.numel() > 0 and not shard.untyped_storage().data_ptr()
 
 
 def _in_order(shard: torch.Tensor, order: list[int]) -> torch.Tensor:

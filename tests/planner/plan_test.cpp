@@ -82,7 +82,7 @@ TEST(Plan, RecommendsOneMachineIfNoMethodBeatsIt) {
   EXPECT_NEAR(plan["one_machine"]["time_s"].get<double>(), 4 * 1000 * 0.2, 1e-6);
   EXPECT_THAT(Program()(at_gpt2_size({"plan", "parallel"})).out,
               testing::AllOf(HasSubstr("\none machine "), HasSubstr("Use one machine: ")));
-  const json with_auto = run_plan(at_gpt2_size({"parallel", "auto"}));
+  const json with_auto = run_plan(at_gpt2_size({"parallel", "auto", "--gpu-gb-per-s", "0"}));
   EXPECT_EQ(with_auto["recommendation"]["one_machine"], false);
   EXPECT_EQ(with_auto["recommendation"]["recipe"], "auto");
   EXPECT_GT(with_auto["methods"].back().at("choice")["period"], 1);
@@ -96,7 +96,7 @@ TEST(Plan, PredictsTheTimeOfARingAllReduce) {
 
 TEST(Plan, ShowsThatCompressionLengthensThePeriodOfAuto) {
   const auto predict = [](const std::string& backend) {
-    return run_plan(at_gpt2_size({"auto", "--backend", backend}))["methods"][0];
+    return run_plan(at_gpt2_size({"auto", "--gpu-gb-per-s", "0", "--backend", backend}))["methods"][0];
   };
   const json charged = predict("sim"), free = predict("sim(copy_gb_per_s=0)");
   EXPECT_EQ(free["codec_s"], 0);

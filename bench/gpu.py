@@ -6,13 +6,13 @@ the first rank of a site. The figures are counts, apart from the CPU time.
 
 import argparse
 import contextlib
+import functools
 import importlib
 import os
 import sys
 
 from harness import ROOT, parse_with_cache, print_table
 
-MICRO_BATCHES = 1, 4
 STEPS = 16  # the sites compare checksums once in that many rounds
 SITES = {
     "GPT-2, 1 GPU": {"model_name": "GPT-2"},
@@ -34,14 +34,14 @@ def main():
     parser = argparse.ArgumentParser("scripts/bench gpu", description=__doc__)
     _, cache = parse_with_cache(parser, "gpu")
     jobs = {
-        f"{site}, {dtype}": options | {"dtype": dtype, "steps": STEPS}
+        f"{site}, {dtype}": options | {"dtype": dtype}
         for dtype in ("float32", "bfloat16")
         for site, options in SITES.items()
     }
-    jobs["GPT-2, 1 GPU, float32, a period of 8"] = {"model_name": "GPT-2", "period": 8, "steps": 2}
+    jobs["GPT-2, 1 GPU, float32, a period of 8"] = {"model_name": "GPT-2", "period": 8}
     rows = []
     for name, options in jobs.items():
-        result = cache.measure(name, lambda: measure(micro_batches=MICRO_BATCHES, **options))  # noqa: B023
+        result = cache.measure(name, functools.partial(measure, steps=STEPS, **options))
         single, accumulated = result["steps"]
         held = single["parameters"]
         rows.append(

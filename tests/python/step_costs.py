@@ -150,8 +150,8 @@ def instrument():
     count_host_bytes("all_reduce")
 
 
-def train(model_name, is_sharded, dtype, micro_batches, steps):
-    """Return this rank's mean counts per step, for each number of micro-batches."""
+def train(model_name, is_sharded, dtype, period, steps):
+    """Return this rank's parameters, and its counts per step with one micro-batch and with four."""
     instrument()
     with torch.device("meta"):
         model = nn.Sequential(*MODELS[model_name]()).to(getattr(torch, dtype))
@@ -182,34 +182,31 @@ def train(model_name, is_sharded, dtype, micro_batches, steps):
 
     for _ in range(WARM_UP):
         take_step(1)
-    results = []
-    for passes in micro_batches:
-        timed = [take_step(passes) for _ in range(steps)]
-        with CountingBytes():  # which is slow
-            counted = [take_step(passes) for _ in range(steps)]
-        keys = *cuda_stand_in.COUNTERS[:-1], "gloo_bytes", "memory_bytes"
-        result = {key: statistics.fmean(step[key] for step in counted) for key in keys}
-        result["usual_waits"] = statistics.median(step["waits"] for step in timed + counted)
-        result["cpu_ms"] = statistics.fmean(step["cpu_ms"] for step in timed)
-        result["state_bytes"] = torch.cuda.memory_allocated()
-        result["peak_bytes"] = torch.cuda.max_memory_allocated()
-        results.append(result)
-    return sum(_shards.local(p).numel() for p in model.parameters()), results
+    timed = [take_step(1) for _ in range(steps)]
+    with CountingBytes() if dist.get_rank() == 0 else contextlib.nullcontext():  # which is slow
+        single = mean_of([take_step(1) for _ in range(period)])
+        accumulated = mean_of([take_step(4) for _ in range(period)])
+    single = mean_of(timed) | {"memory_bytes": single["memory_bytes"]}
+    single["state_bytes"] = torch.cuda.memory_allocated()
+    return sum(_shards.local(p).numel() for p in model.parameters()), [single, accumulated]
 
 
-def added_costs(
-    model_name, ranks=1, is_sharded=False, dtype="float32", micro_batches=(1,), period=1, steps=2
-):
-    """Return what tacit adds on the first rank of a site, with 0.5 bits per parameter and round.
+def mean_of(steps):
+    keys = *cuda_stand_in.COUNTERS[:-1], "gloo_bytes", "memory_bytes", "cpu_ms"
+    return {key: statistics.fmean(step[key] for step in steps) for key in keys}
 
-    There are two sites. The result has an entry for each number of micro-batches.
+
+def added_costs(model_name, ranks=1, is_sharded=False, dtype="float32", period=1, steps=4):
+    """Return what tacit adds to a step with one micro-batch, and with four.
+
+    The counts are for the first rank of two sites, with 0.5 bits per parameter and round.
     """
     options = {
         "model_name": model_name,
         "is_sharded": is_sharded,
         "dtype": dtype,
-        "micro_batches": micro_batches,
-        "steps": steps * period,
+        "period": period,
+        "steps": steps,
     }
     device = cuda_stand_in.COUNTING
     flags = {"method": launch.planned({"bits": 0.5, "to": period})}

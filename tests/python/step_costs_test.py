@@ -25,22 +25,22 @@ needs_cuda = pytest.mark.skipif(not cuda_stand_in.is_available(), reason="needs 
     ],
 )
 def test_a_step_with_a_round_is_a_few_passes(model_name, ranks, is_sharded, dtype):
-    single, accumulated = added_costs(model_name, ranks, is_sharded, dtype, micro_batches=(1, 4))
+    single, accumulated = added_costs(model_name, ranks, is_sharded, dtype)
     held = single["parameters"]
     message_bytes = 0.5 / 8 * held * (ranks if is_sharded else 1)
     assert 40 < single["memory_bytes"] / held <= 65
     assert accumulated["memory_bytes"] / held <= 75
-    assert (single["usual_waits"], accumulated["usual_waits"]) == (2, 3)
+    assert (single["waits"], accumulated["waits"]) == (2, 3)
     for costs in single, accumulated:
         assert costs["launches"] <= 60
         assert costs["nccl_bytes"] + costs["gloo_bytes"] <= 3 * message_bytes + 1e6
-        assert costs["state_bytes"] / held <= 10.1
+    assert single["state_bytes"] / held <= 10.1
 
 
 @needs_cuda
 @pytest.mark.full
 def test_a_step_without_a_round_is_two_short_passes():
-    [costs] = added_costs("GPT-2", period=4, steps=1)
+    costs, _ = added_costs("GPT-2", period=4)
     assert costs["memory_bytes"] / costs["parameters"] <= (3 * 40 + 65) / 4
     assert costs["state_bytes"] / costs["parameters"] <= 14.1
 

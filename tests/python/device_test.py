@@ -377,7 +377,7 @@ def trace_steps():
 def test_a_round_waits_for_the_device_only_after_it_has_encoded(strict):
     """Each step also waits once at its start, to find the script's edits."""
     flags = {"method": launch.planned({"bits": 1, "to": 10})}
-    steps = launch.run(trace_steps, (2, 1), flags, device=strict)[0][20:]
+    steps = launch.results_of(launch.attempt(trace_steps, (2, 1), flags, strict))[0][20:]
     assert "r" not in "".join(steps), "a round has copied the model to the host"
     rounds = [step for step in steps if "e" in step]
     assert rounds

@@ -26,6 +26,7 @@ def measure(**options):
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     sys.path.append(str(ROOT / "tests/python"))
+    importlib.import_module("job").TIMEOUT_S = 1800  # 16 ranks may share two cores
     with contextlib.redirect_stdout(sys.stderr):
         return {"steps": importlib.import_module("step_costs").added_costs(**options)}
 

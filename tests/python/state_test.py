@@ -131,6 +131,10 @@ def train_shards(replicas):
             whole_checksum(sharded) == whole_checksum(joined) != whole_checksum(whole[:1])
         )
         span = range(1, 280_000)
+        gathered, expected = torch.empty(2, len(span))
+        for site, out in zip(sites, (gathered if ranks.rank == 0 else None, expected)):
+            site.lookahead.state.gather(span, out, site.lookahead.state.shared)
+        assert ranks.rank > 0 or torch.equal(gathered, expected)
         results.append(len({site.lookahead.state.checksum(span) for site in sites}) == 1)
     return results
 

@@ -73,6 +73,13 @@ class Ranks:
             dist.all_reduce(values, group=self.group if values.is_cpu else self.device_group)
         return values
 
+    def send_to_first(self, values: torch.Tensor, source: int) -> None:
+        """Copy a tensor in host memory to the first rank. Only that and the source take part."""
+        if self.rank == source != 0:
+            dist.send(values, self.members[0], self.group)
+        elif source != 0:
+            dist.recv(values, self.members[source], self.group)
+
     def broadcast(self, values: torch.Tensor) -> torch.Tensor:
         """Replace a tensor with that of the first rank, and return it."""
         if self.size > 1:

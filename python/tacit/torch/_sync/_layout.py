@@ -25,6 +25,7 @@ class Layout:
     Attributes:
         segments: Those that this rank holds.
         spans: The elements of all ranks' segments.
+        encoders: The first rank that holds each of those.
         tensor_starts: The first element of each tensor.
         orders: Each tensor's dimensions, from the outermost in memory to the innermost.
         size: The number of elements that this rank holds.
@@ -36,6 +37,7 @@ class Layout:
         self.orders = [_memory_order(_shards.local(tensor)) for tensor in tensors]
         self.segments: list[Segment] = []
         self.spans: list[range] = []
+        self.encoders: list[int] = []
         self.size = 0
         self.is_sharded = False
         cuts = [total * site // sites for site in range(sites)]
@@ -61,14 +63,14 @@ class Layout:
                         self.segments.append(segment)
                         self.size += len(span)
                     self.spans.append(span)
+                    self.encoders.append(encoder)
                 first += shape.numel()
 
     def numbers_in(self, span: range) -> slice:
-        """Return the numbers of all ranks' segments in a range that consists of whole ones."""
-        starts = (span.start, span.stop)
-        return slice(
-            *(bisect.bisect_left(self.spans, at, key=lambda one: one.start) for at in starts)
-        )
+        """Return the numbers of all ranks' segments that overlap a range."""
+        first = bisect.bisect_right(self.spans, span.start, key=lambda other: other.stop)
+        end = bisect.bisect_left(self.spans, span.stop, key=lambda other: other.start)
+        return slice(first, end)
 
     def overlapping(self, span: range) -> Iterator[tuple[int, slice, slice]]:
         """Yield this rank's segments in a range, with the common part of the segment and range."""

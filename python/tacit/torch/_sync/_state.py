@@ -14,6 +14,7 @@ from .._device._kernels import kernels_for
 from .._device._table import Table, Vectors
 from .._replica import _shards
 from .._replica._checksums import add_model_checksum
+from .._replica._flat import overlap, part
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
 from ._layout import Layout
@@ -180,16 +181,23 @@ class State:
         of_segment: Callable[[int], torch.Tensor | None],
     ) -> None:
         """Collect the segments' values in rank 0's host memory, with 0 for None. Collective."""
-        if out is None and not self.layout.is_sharded:
-            return
-        out = torch.empty(len(span), dtype=torch.float32, device="cpu") if out is None else out
-        out.fill_(-0.0)  # a sum then keeps the sign of a zero
-        for index, in_segment, in_span in self.layout.overlapping(span):
-            values = of_segment(index)
-            if values is not None and self.table.segments[index].is_encoded:
-                _staging.copy(out[in_span], values[in_segment])
-        if self.layout.is_sharded:
-            self._ranks.sum(out)
+        layout = self.layout
+        local = {layout.segments[index].number: index for index, *_ in layout.overlapping(span)}
+        for number in range(len(layout.spans))[layout.numbers_in(span)]:
+            encoder = layout.encoders[number]
+            common = overlap(span, layout.spans[number])
+            if out is not None:
+                target = part(out, span, common)
+            elif self._ranks.rank == encoder:
+                target = torch.empty(len(common), dtype=torch.float32, device="cpu")
+            else:
+                continue
+            if self._ranks.rank == encoder:
+                if (values := of_segment(local[number])) is None:
+                    target.zero_()
+                else:
+                    _staging.copy(target, part(values, layout.spans[number], common))
+            self._ranks.send_to_first(target, encoder)
 
     def set_shared(self, span: range, values: torch.Tensor | None) -> None:
         """Replace a part of the shared model with values in rank 0's host memory. Collective."""

@@ -7,6 +7,7 @@ import random
 import socket
 import struct
 import time
+import zlib
 
 import hypothesis
 import pytest
@@ -69,7 +70,7 @@ def random_collective(choices, ranks, group):
         work.wait()
     return name, [
         objects,
-        *(hash(one.cpu().double().numpy().tobytes()) for one in (own, flat, *each)),
+        *(zlib.crc32(one.cpu().double().numpy().tobytes()) for one in (own, flat, *each)),
     ]
 
 

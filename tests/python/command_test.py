@@ -114,7 +114,7 @@ CRASHES = [
     "os._exit(1)",
     "os.kill(os.getpid(), 9)",
     "ctypes.string_at(0)",
-    "sys.at_shutdown = type('Crash', (), {'__del__': lambda _, abort=os.abort: abort()})()",
+    "sys.at_shutdown = type('Crash', (), dict(__del__=lambda _, end=os.abort: end()))()",
 ]
 
 

@@ -220,7 +220,7 @@ def check_sites():
 
 @pytest.mark.full
 def test_the_checks_of_the_self_test_pass(device):
-    assert run(check_kernels, device)
+    assert run(check_kernels, "strict" if device == "stand-in" else device)  # it runs no Triton
     assert all(one["result"] for one in launch.attempt(check_sites, (2, 2), device=device))
 
 

@@ -178,11 +178,13 @@ std::shared_ptr<std::byte> allocate_small(std::size_t bytes) {
   return {memory, [](std::byte* p) { std::free(p); }};
 }
 
-// Pages are allocated and zeroed on first access, so unused buffers cost no memory.
+// Pages are allocated and zeroed on first access, so unused buffers cost no memory. Without
+// MAP_NORESERVE, Linux would refuse even an unused buffer that is larger than the machine's memory.
 std::shared_ptr<std::byte> allocate_mapped(std::size_t bytes) {
   const std::size_t padded = (bytes + huge_page - 1) / huge_page * huge_page;
   const std::size_t mapped_bytes = padded + huge_page;
-  void* mapping = mmap(nullptr, mapped_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  constexpr int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+  void* mapping = mmap(nullptr, mapped_bytes, PROT_READ | PROT_WRITE, flags, -1, 0);
   if (mapping == MAP_FAILED) fail<ErrorKind::other>("out of memory: cannot allocate {} bytes", bytes);
   void* begin = mapping;
   std::size_t space = mapped_bytes;

@@ -34,8 +34,11 @@ def measure(**options):
 def main():
     parser = argparse.ArgumentParser("scripts/bench gpu", description=__doc__)
     _, cache = parse_with_cache(parser, "gpu")
-    jobs = {f"{site}, float32": options for site, options in SITES.items()}
-    jobs["GPT-2, 1 GPU, bfloat16"] = {"model_name": "GPT-2", "dtype": "bfloat16"}
+    jobs = {
+        f"{site}, {dtype}": options | {"dtype": dtype}
+        for dtype in ("float32", "bfloat16")
+        for site, options in SITES.items()
+    }
     jobs["GPT-2, 1 GPU, float32, a period of 8"] = {"model_name": "GPT-2", "period": 8}
     rows = []
     for name, options in jobs.items():

@@ -38,8 +38,9 @@ _KEPT = set(
 
 
 def is_available():
-    """Return whether this PyTorch is a build for CUDA 13."""
-    return all((_PACKAGES / headers).exists() for headers in _HEADERS)
+    """Return whether this PyTorch comes with the headers of CUDA 13. Release 2.13 lacks some."""
+    required = *_HEADERS, "nvidia/cu13/include/nv/target"
+    return all((_PACKAGES / path).exists() for path in required)
 
 
 def environment():

@@ -130,6 +130,17 @@ TEST_F(Mirrors, MoveFilesBackWithoutOverwritingAny) {
   EXPECT_THAT(error_of([&] { paths().move_back(root_); }), HasSubstr("is not a directory to which"));
 }
 
+TEST_F(Mirrors, MoveBackAWholeCheckpointThatTwoStartsHaveReplaced) {
+  create("model", "own model");
+  create("optimizer", "own optimizer");
+  install({offer("model", "torn")});
+  EXPECT_EQ(try_read_file(root_ / "optimizer"), "own optimizer");
+  install({offer("model", "first"), offer("optimizer", "first")});
+  paths().move_back(aside_);
+  EXPECT_EQ(try_read_file(root_ / "model"), "own model");
+  EXPECT_EQ(try_read_file(root_ / "optimizer"), "own optimizer");
+}
+
 TEST_F(Mirrors, RestoreMovesOnlyThePartsOfLaterCheckpoints) {
   for (const char* name : {"1/rank1", "2/rank1", "2/model", "rank1.log"}) create(name, name);
   create_directory(root_ / "3");

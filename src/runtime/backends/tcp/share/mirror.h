@@ -26,8 +26,11 @@ struct Ledger {
   Manifest copies = {};  // that tacit has written to the shared paths, with their times on this disk
   // Of changes that have been interrupted. A later change fills these, so that no checkpoint is divided.
   std::vector<Aside> unfinished = {};
+  // Of changes that have left files beside the moved ones, which may be the rest of the same checkpoint. If a
+  // later change moves such a file, it adds a hard link here.
+  std::vector<Aside> partial = {};
 
-  auto fields() { return std::tie(source, known_save, copies, unfinished); }
+  auto fields() { return std::tie(source, known_save, copies, unfinished, partial); }
   bool operator==(const Ledger&) const = default;
 };
 

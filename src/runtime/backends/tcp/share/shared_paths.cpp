@@ -58,6 +58,30 @@ void remove_empty_parents(const fs::path& path, const fs::path& top) {
   while (parent != top && is_within(parent, top) && rmdir(parent.c_str()) == 0) parent = parent.parent_path();
 }
 
+// Returns the sorted times of the files that are in the same directory as one of `paths`, or below it.
+std::vector<std::int64_t> times_of_neighbors(const std::set<fs::path>& paths, const Roots& roots) {
+  const Manifest files = without_logs(scan(roots));
+  std::set<fs::path> directories;
+  for (const Entry& file : files) {
+    if (paths.contains(file.path(roots))) directories.insert(file.path(roots).parent_path());
+  }
+  std::set<std::int64_t> times_ns;
+  for (const Entry& file : files) {
+    for (fs::path path = file.path(roots); path.has_relative_path(); path = path.parent_path()) {
+      if (directories.contains(path)) times_ns.insert(file.modified_ns);
+    }
+  }
+  return {times_ns.begin(), times_ns.end()};
+}
+
+// Does nothing if the name is taken, or the file system has no hard links.
+void link_into(const fs::path& aside, const fs::path& path) {
+  if (!is_within(path, aside.parent_path()) || !fs::is_directory(aside)) return;
+  const fs::path target = aside / path.lexically_relative(aside.parent_path());
+  fs::create_directories(target.parent_path());
+  if (link(path.c_str(), target.c_str()) != 0) remove_empty_parents(target, aside);
+}
+
 // Lists what is below a directory, parents first. Enters neither links nor tacit's own directories.
 std::vector<fs::path> list_tree(const fs::path& directory) {
   std::vector<fs::path> paths;
@@ -175,7 +199,9 @@ void SharedPaths::move_back(const fs::path& aside) {
   const std::vector<fs::path> paths(fs::recursive_directory_iterator(aside), {});
   std::vector<fs::path> targets;
   for (const fs::path& path : paths) targets.push_back(top / path.lexically_relative(aside));
-  std::erase_if(ledger_.unfinished, [&](const Aside& other) { return other.path == aside; });
+  const auto is_this = [&](const Aside& other) { return other.path == aside; };
+  std::erase_if(ledger_.unfinished, is_this);
+  std::erase_if(ledger_.partial, is_this);
   plan_moves(targets);
   for (const fs::path& path : paths) {
     if (!is_occupied(path) || fs::is_directory(fs::symlink_status(path))) continue;
@@ -300,25 +326,37 @@ void SharedPaths::plan_moves(const std::vector<fs::path>& paths) {
     if (is_occupied(path)) planned_times_ns_.push_back(time_of(path));
   }
   std::ranges::sort(planned_times_ns_);
+  if (!planned_times_ns_.empty())
+    neighbor_times_ns_ = times_of_neighbors({paths.begin(), paths.end()}, roots_);
 }
 
-// An earlier change stays unfinished while one of its files is in the shared paths.
+// The ledger keeps an aside directory while a file that belongs in it is in the shared paths.
 void SharedPaths::finish() {
   std::erase_if(ledger_.unfinished, [this](const Aside& aside) { return used_asides_.contains(aside.path); });
-  const Manifest files = ledger_.unfinished.empty() ? Manifest() : scan(roots_);
-  std::erase_if(ledger_.unfinished, [&](const Aside& aside) {
-    return std::ranges::none_of(files, std::bind_front(belongs_in, aside), &Entry::modified_ns);
-  });
+  const Manifest files = ledger_.unfinished.empty() && ledger_.partial.empty() ? Manifest() : scan(roots_);
+  const auto is_done = [&](const Aside& aside) {
+    return !is_occupied(aside.path) ||
+           std::ranges::none_of(files, std::bind_front(belongs_in, aside), &Entry::modified_ns);
+  };
+  std::erase_if(ledger_.unfinished, is_done);
+  std::erase_if(ledger_.partial, is_done);
   mirror_.set_ledger(ledger_);
 }
 
 void SharedPaths::move_aside(const fs::path& path, const fs::path& top) {
+  const std::int64_t time_ns = time_of(path);
+  for (const Aside& aside : ledger_.partial) {
+    const auto change = std::ranges::find(ledger_.unfinished, aside.path, &Aside::path);
+    const bool moves_there = change != ledger_.unfinished.end() && belongs_in(*change, time_ns);
+    if (!moves_there && belongs_in(aside, time_ns)) link_into(aside.path, path);
+  }
   for (const Aside& aside : ledger_.unfinished) {
     const bool is_near = is_within(fs::path(aside.path).parent_path(), top);
-    if (is_near && belongs_in(aside, time_of(path)) && try_move(path, aside.path)) return;
+    if (is_near && belongs_in(aside, time_ns) && try_move(path, aside.path)) return;
   }
   const fs::path aside = create_aside(path, top);
   ledger_.unfinished.push_back({aside, planned_times_ns_});
+  ledger_.partial.push_back({aside, neighbor_times_ns_});
   mirror_.set_ledger(ledger_);
   if (!try_move(path, aside)) fail<ErrorKind::io>("cannot move {} to {}", path.string(), aside.string());
 }

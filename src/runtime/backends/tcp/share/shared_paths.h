@@ -68,6 +68,7 @@ class SharedPaths {
   Ledger ledger_;
   Roots roots_;  // as redirected
   std::vector<std::int64_t> planned_times_ns_;
+  std::vector<std::int64_t> neighbor_times_ns_;  // of the files beside those
   std::set<std::filesystem::path> used_asides_;  // whose command has been printed
 };
 

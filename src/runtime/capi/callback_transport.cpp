@@ -25,11 +25,19 @@ CallbackTransport::~CallbackTransport() {
   network_.abort(network_.user);
 }
 
+void CallbackTransport::Frame::copy_payload() {
+  body.append(reinterpret_cast<const char*>(payload.data()), payload.size());
+  payload = {};
+}
+
 void CallbackTransport::attach(TransportObserver* observer) {
   const std::lock_guard lock(mutex_);
   observer_ = observer;
   if (observer != nullptr) ++engine_;
-  for (Peer& peer : peers_) peer.expected.clear();
+  for (Peer& peer : peers_) {
+    peer.expected.clear();
+    for (Frame& frame : peer.outgoing) frame.copy_payload();
+  }
 }
 
 void CallbackTransport::send(const SendOp& op) {
@@ -40,7 +48,7 @@ void CallbackTransport::send(const SendOp& op) {
     Frame frame{{Kind::data, engine_, op.tag, {first, last, op.payload.size()}}, ""};
     if (first == 0)
       frame.body.append(reinterpret_cast<const char*>(op.scalars.data()), op.scalars.size_bytes());
-    frame.body.append(reinterpret_cast<const char*>(op.payload.data()) + first, last - first);
+    frame.payload = op.payload.subspan(first, last - first);
     peers_[static_cast<std::size_t>(op.peer)].outgoing.push_back(std::move(frame));
     first = last;
   } while (first < op.last);
@@ -116,7 +124,9 @@ void CallbackTransport::run_sender(Peer& peer) {
   std::unique_lock lock(mutex_);
   for (;;) {
     changed_.wait(lock, [&] { return !peer.outgoing.empty(); });
-    auto [header, body] = std::move(peer.outgoing.front());
+    peer.outgoing.front().copy_payload();
+    Header header = peer.outgoing.front().header;
+    const std::string body = std::move(peer.outgoing.front().body);
     peer.outgoing.pop_front();
     header.body_bytes = body.size();
     lock.unlock();

@@ -54,6 +54,10 @@ class CallbackTransport final : public Transport {
   struct Frame {
     Header header;
     std::string body;  // of data: the scalars, if the range starts at 0, and then that part of the payload
+    // That part, until the sender's thread copies it to the body, or its engine is detached.
+    std::span<const std::byte> payload = {};
+
+    void copy_payload();
   };
   struct Expected {
     ReceiveOp op;

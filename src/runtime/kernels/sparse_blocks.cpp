@@ -192,18 +192,22 @@ void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum) {
 }
 
 double estimate_squared_norm(const tacit_sparse_term& term) {
+  constexpr std::size_t max_samples = 256;
   const SparseFormat format{term.group_size};
   const std::size_t block_bytes = format.bytes(format.block_size());
-  const auto* block = static_cast<const std::byte*>(term.data);
+  const std::size_t blocks = (term.size + format.block_size() - 1) / format.block_size();
+  const std::size_t stride = blocks / max_samples | 1;
   double sum = 0;
-  for (std::size_t first = 0; first < term.size; first += format.block_size()) {
+  double samples = 0;
+  for (std::size_t block = 0; block < blocks; block += stride, ++samples) {
     std::uint16_t upper_half = 0;
-    std::memcpy(&upper_half, block + first / format.block_size() * block_bytes, sizeof upper_half);
+    std::memcpy(&upper_half, static_cast<const std::byte*>(term.data) + block * block_bytes,
+                sizeof upper_half);
     const double scale = std::bit_cast<float>(std::uint32_t{upper_half} << 16);
-    const std::size_t groups = format.groups_in(std::min(format.block_size(), term.size - first));
-    sum += scale * scale * static_cast<double>(groups);
+    sum += scale * scale;
   }
-  return sum * term.weight * term.weight;
+  const auto groups = static_cast<double>(format.groups_in(term.size));
+  return sum / std::max(samples, 1.0) * groups * term.weight * term.weight;
 }
 
 }  // namespace tacit::kernels

@@ -39,7 +39,7 @@ void encode_blocks(const tacit_sparse_term& term, std::size_t first, Buffer valu
 // Adds the term to `sum`. Any bytes are safe to decode.
 void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum);
 
-// Estimates a term's squared norm from its scales alone, as if each group sent an element.
+// Estimates a term's squared norm from a sample of its scales, as if each group sent an element.
 double estimate_squared_norm(const tacit_sparse_term& term);
 
 }  // namespace tacit::kernels

@@ -82,6 +82,7 @@ UpdateScale::Update LookaheadRound::take_update(Weights weights) {
   if (scalars_.next_weight() == 0) {
     weights = {.factor = 0};
     node_.weight_decay.clear();
+    all_reduce_.clear_message();
   }
   tacit_pass pass =
       make_pass(TACIT_PASS_SEND, weights.lookahead ? all_reduce_.next_terms(*weights.lookahead) : Terms(),

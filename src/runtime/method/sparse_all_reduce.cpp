@@ -121,6 +121,7 @@ void SparseAllReduce::begin_slices(Bytes& out) {
     store_value(static_cast<std::uint32_t>(bytes(k)), out, starts[k]);
     const MessageWriter mean(common, slices_[rank()],
                              std::span(out).subspan(starts[k] + before + bytes(k), after));
+    mean.clear();
     next_.means.push_back(mean.writable_bytes());
   }
 }
@@ -350,6 +351,7 @@ void SparseAllReduce::load_message(Archive& archive) {
   release();
   begin(bits, slices > 1 ? Slicing::pipelined : Slicing::none);
   has_loaded_mean_ = next_.slicing == Slicing::pipelined;
+  clear_message();
   if (std::ssize(next_.slices) != slices) return;
   for (std::size_t k = 0; k < next_.slices.size(); ++k) {
     load_bytes(archive, fmt::format("slice.{}", k), next_.slices[k].writable_bytes());

@@ -119,9 +119,7 @@ double MessageReader::estimate_squared_norm(float weight) const {
 }
 
 MessageWriter::MessageWriter(Format format, const Extent& extent, std::span<std::byte> bytes)
-    : MessageReader(with_header(format, bytes), extent), writable_(bytes) {
-  clear();
-}
+    : MessageReader(with_header(format, bytes), extent), writable_(bytes) {}
 
 void MessageWriter::encode(std::size_t first, Buffer values) const {
   for_each_term(1, [&](const tacit_sparse_term& term) { kernels::encode_blocks(term, first, values); });

@@ -62,7 +62,7 @@ class MessageReader {
   void validate() const;
   // Computes sum += weight * decoded.
   void add_to(std::size_t first, float weight, Buffer sum) const;
-  // Estimates the squared norm from the scales alone, as if each group sent an element.
+  // Estimates the squared norm from a sample of the scales, as if each group sent an element.
   [[nodiscard]] double estimate_squared_norm(float weight) const;
 
  protected:
@@ -79,7 +79,8 @@ class MessageReader {
 // A view of a message that is being encoded. Blocks that have not been encoded decode to zeros.
 class MessageWriter : public MessageReader {
  public:
-  // Initializes `bytes`, which must have the size of the message.
+  // Writes the header to `bytes`, which must have the size of the message. Encode all blocks, or call
+  // `clear`.
   MessageWriter(Format format, const Extent& extent, std::span<std::byte> bytes);
 
   [[nodiscard]] std::span<std::byte> writable_bytes() const { return writable_; }

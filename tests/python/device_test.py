@@ -240,33 +240,6 @@ def test_the_self_test_selects_the_device_of_its_local_rank(device):
     run(self_test_device, device)
 
 
-def round_trips(device):
-    for size in (0, 1, 100, 3, 1001, 128, 5000):
-        for dtype in (torch.uint8, torch.float32):
-            values = torch.randint(200, (size,), dtype=dtype)
-            host = values.clone()
-            remote = torch.zeros(size, dtype=torch.bfloat16, device=device)
-            _staging.copy(remote, host)
-            host.zero_()
-            _staging.copy(host, remote)
-            assert torch.equal(host, values)
-
-
-def staged_copies(device):
-    device = devices.select(device)
-    _staging._BUFFER_BYTES = 512
-    with mock.patch("torch.empty", wraps=torch.empty) as empty:
-        with torch.inference_mode():
-            _staging.reserve(device)
-        with concurrent.futures.ThreadPoolExecutor() as pool:
-            list(pool.map(round_trips, [device, device]))
-    return [call.kwargs["device"] for call in empty.mock_calls if call.kwargs.get("pin_memory")]
-
-
-def test_threads_share_a_fixed_set_of_pinned_buffers(device):
-    assert run(staged_copies, device) == ["cpu"] * _staging._BUFFERS
-
-
 def work_without_waiting(device):
     device = devices.select(device)
     watch = Stopwatch(device)
@@ -275,7 +248,7 @@ def work_without_waiting(device):
     event = _streams.current_stream(device).record_event()
     watch.start()
     for _ in range(20):
-        _staging.copy(torch.empty(1000, device=device), torch.ones(1000))
+        _staging.upload(_staging.host_buffer(1000, torch.float32, device), device)
     completed_s = watch.stop()
     assert first_s >= 1000
     assert completed_s >= 1000

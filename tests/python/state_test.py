@@ -244,12 +244,11 @@ def test_an_error_in_a_pass_leaves_usable_weights():
 @pytest.mark.parametrize("first", [0, 7_000_000_000])
 @pytest.mark.parametrize("is_cpu", [True, False], ids=["host", "device"])
 def test_the_checksum_of_a_model_follows_its_definition(first, is_cpu, monkeypatch):
-    monkeypatch.setattr(_checksums, "_DEVICE_PIECE", 3000)
+    monkeypatch.setattr(_checksums, "_PIECE", 3000)
     span = range(first + 2000, first + 18_500)
     bits = random.Random(0).choices(range(-(2**31), 2**31), k=len(span))
-    total = torch.zeros(1, dtype=torch.int64)
     values = torch.tensor(bits, dtype=torch.int32).view(torch.float32)
     monkeypatch.setattr(torch.Tensor, "is_cpu", is_cpu, raising=False)
-    _checksums.add_model_checksum(total, span, values)
+    total = _checksums.model_checksum(span.start, values)
     expected = sum((2 * index + 1) * word for index, word in zip(span, bits))
     assert int(total) % 2**64 == expected % 2**64

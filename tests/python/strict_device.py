@@ -342,6 +342,7 @@ def _copy(source, target, non_blocking=False):
         _as_host(target).copy_(_as_host(source))
     elif target.is_cpu:
         _stream.pending.append(functools.partial(target.data.copy_, _as_host(source).clone()))
+        target.data.fill_(torch.nan if target.is_floating_point() else -1)  # until then
     else:
         _as_host(target).copy_(source)
         _stream.pending.append(functools.partial(_check_unchanged, source, source.clone()))

@@ -155,9 +155,8 @@ class Table:
 
     def _upload(self, values: object) -> torch.Tensor:
         source = torch.as_tensor(values, dtype=torch.int64, device="cpu").reshape(-1)
-        target = torch.empty_like(source, device=self.device)
-        _staging.copy(target, source)
-        return target
+        buffer = _staging.host_buffer(len(source), source.dtype, self.device)
+        return _staging.upload(buffer.copy_(source), self.device)
 
 
 class Starts(NamedTuple):

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .._device import _staging
 from . import _shards
 from ._ranks import Ranks
 
@@ -121,7 +120,7 @@ class FlatView:
         for span in pieces(whole):
             if vector is not None:
                 values = self._gather(span) if self._is_sharded else self._read_local(span)
-                _staging.copy(part(vector, whole, span), values)
+                part(vector, whole, span).copy_(values)
             elif self._is_sharded:
                 self._gather(span)
 

@@ -2,7 +2,7 @@
 
 import collections
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -10,14 +10,15 @@ import torch
 from ..._errors import ConfigError, Error, warn
 from .._job._collectives import Collectives
 from .._job._payloads import as_tensor, pack, unpack
-from .._replica import _shards
 from .._replica._replica import Replica
 from ._reports import INTERVAL, Reports
+from ._sampler import Sampler
+from ._state import State
 
 type _Ranges = list[list[float]]  # each parameter group's lowest and highest recent rate
 _MAX_LAG = 7  # steps of a schedule; some scripts skip the scheduler after an overflow
 _LR_TOLERANCE = 1.01  # for a longer lag in a long run
-_SAMPLES = 128
+_SAMPLE_STRIDE = 8
 _SETTLING_STEPS = 100  # until the model has moved further than a few steps' noise
 _FAR = 0.5  # of the distance that training has covered
 _UNEXPLAINED = 0.1  # of that too
@@ -35,16 +36,18 @@ class Comparison:
     Args:
         collectives: Those of the script.
         replica: The parameters and their optimizer.
-        checksums: Returns those of the shared model's tensors, if the method has one.
+        sampler: That of the parameters.
+        state: If the method has a shared model.
     """
 
     def __init__(
-        self, collectives: Collectives, replica: Replica, checksums: Callable[[], dict[str, int]]
+        self, collectives: Collectives, replica: Replica, sampler: Sampler, state: State | None
     ) -> None:
         self._is_edited = False  # the script has changed the shared model since the last report
         self._collectives = collectives
         self._replica = replica
-        self._checksums = checksums
+        self._sampler = sampler
+        self._state = state
         self._reports = Reports(collectives, "reports")
         self._initial = self._sample()
         self._lrs: collections.deque[list[float]] = collections.deque(maxlen=1 + _MAX_LAG)
@@ -60,7 +63,9 @@ class Comparison:
             return
         self._compare(step - INTERVAL)
         lrs = [[min(group), max(group)] for group in zip(*self._lrs)]
-        edited = hash(tuple(self._checksums().values())) if self._is_edited else None
+        edited = None
+        if self._state and self._is_edited:
+            edited = hash(tuple(self._state.tensor_checksums().values()))
         self._is_edited = False
         self._sent = _Report(lrs, edited, self._sample())
         self._reports.post([lrs, edited], pack([self._sent.samples]))
@@ -105,15 +110,15 @@ class Comparison:
             unpack(payload, samples[-1:])
         if len(edits) > 1:
             self._compare_shared_models()
-        if step >= _SETTLING_STEPS:
+        if step >= _SETTLING_STEPS and self._state is None:
             mean = torch.stack(samples).mean(0)
             self._distance = float((own.samples - mean).norm() / (mean - self._initial).norm())
 
     def _compare_shared_models(self) -> None:
-        network = self._collectives.network
-        own = self._checksums()
-        if not own:
+        if self._state is None:
             return
+        network = self._collectives.network
+        own = self._state.tensor_checksums()
         leaders = [ranks[0] for ranks in network.sites]
         first, *others = self._collectives.gather(
             "a comparison of the shared models", list(own.values()), leaders
@@ -126,21 +131,16 @@ class Comparison:
                     f"{names[0].partition('.')[2]}{more}. If the script changes or loads weights "
                     "between steps, all ranks must do so alike: with the same file or seed, and "
                     "not from their gradients or optimizer state, which differ between sites. "
+                    "After a skipped step, call zero_grad() before any such change. "
                     "Otherwise, and with an optimizer such as LBFGS that changes the weights "
                     "between calls of its closure, use --method parallel"
                 )
 
     def _sample(self) -> torch.Tensor:
-        """Return evenly spaced weights, in host memory."""
-        tensors = [_shards.local(one).detach() for one in self._replica.parameters.values()]
-        stride = sum(one.numel() for one in tensors) // _SAMPLES | 1
-        samples = []
-        first = 0
-        for tensor in tensors:
-            if first < tensor.numel():
-                samples.append(tensor.reshape(-1)[first::stride].to(tensors[0].device, copy=True))
-            first = (first - tensor.numel()) % stride
-        return torch.cat([one.float() for one in samples]).cpu()
+        """Sites with a shared model cannot be far apart, so they need not wait for the device."""
+        if self._state:
+            return torch.empty(0, dtype=torch.float32, device="cpu")
+        return self._sampler.weights()[::_SAMPLE_STRIDE].float().cpu()
 
 
 def compare_final_weights(collectives: Collectives, samples: Sequence[torch.Tensor]) -> float:

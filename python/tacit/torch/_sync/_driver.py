@@ -11,7 +11,6 @@ import torch
 from ..._errors import Error, PeerLostError, TimeoutError, warn
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import Session
-from .._device import _staging
 from .._device._kernels import MAX_THREADS
 from .._device._stopwatch import Stopwatch
 from .._job._collectives import Collectives
@@ -86,8 +85,6 @@ class Driver:
         self._ranks = ranks
         self._collectives = collectives
         check_layout(replica.module, ranks)
-        for tensor in replica.weights().values():  # only some may be offloaded
-            _staging.reserve(_shards.local(tensor).device)
         self.lookahead: Lookahead | None = None
         if MethodFlag.LOOKAHEAD in method:
             network = collectives.network

@@ -110,10 +110,6 @@ class SiteModel:
                 "compute the same update, or each rank must be a site (--ranks-per-site 1)"
             )
 
-    def checksums(self) -> dict[str, int]:
-        """Return those of this rank's part of the shared model. Any rank may call this alone."""
-        return self.lookahead.state.tensor_checksums() if self.lookahead else {}
-
     # The following methods are for the first rank, within `serve`.
 
     def attach(self, session: Session) -> None:
@@ -213,7 +209,8 @@ class _Storage:
 
     def _copy(self, method: Callable[..., None], place: Range, buffer: Buffer) -> None:
         span = range(place.first, place.first + buffer.size)
-        self._model.call(method, Role(place.role), span, values=_staging.host_tensor(buffer))
+        values = _staging.host_floats(buffer.data, buffer.size)
+        self._model.call(method, Role(place.role), span, values=values)
 
 
 class _PassStorage(_Storage):

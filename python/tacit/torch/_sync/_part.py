@@ -81,7 +81,8 @@ class Part:
         self._is_updating = False  # within the optimizer's step
         self._comparison: Comparison | None = None
         if ranks.rank == 0:
-            self._comparison = Comparison(collectives, replica, self._driver.model.checksums)
+            state = self._driver.lookahead.state if self._driver.lookahead else None
+            self._comparison = Comparison(collectives, replica, self._sampler, state)
         if not self._driver.precedes_optimizer:
             self._end_synchronous_training()
 

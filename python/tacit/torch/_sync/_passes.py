@@ -1,16 +1,16 @@
 """Runs the session's passes on every rank of a site. Only messages move between the ranks."""
 
 import ctypes
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 
-from ..._ffi._callbacks import Buffer, Pass, PassKind, SparseTerm, WeightDecay
+from ..._ffi._callbacks import Pass, PassKind, SparseTerm, WeightDecay
 from .._device import _staging
+from .._device._staging import host_floats
 from .._device._stopwatch import Stopwatch
-from .._device._table import Format, Messages, Round
+from .._device._table import Format, Messages, Round, ceil_div
 from .._replica._flat import pieces
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
@@ -32,7 +32,6 @@ class Request(NamedTuple):
     matrices: list[tuple[int, int]]  # the index and the rows of each tensor with row weights
     row_share: float
     sample_stride: int
-    sample_count: int
     held: range
 
     @staticmethod
@@ -49,7 +48,6 @@ class Request(NamedTuple):
             [(matrix.tensor, matrix.rows) for matrix in matrices],
             matrices[0].share if matrices else 0,
             source.sample_stride if source.sample_count else 2**30,
-            source.sample_count,
             range(source.held_first, source.held_first + source.held_size),
         )
 
@@ -99,8 +97,6 @@ class Passes:
         self._ranks = ranks
         self._names = list(replica.parameters)
         self._tensor_starts = torch.tensor(state.layout.tensor_starts, device="cpu")
-        self._uploads = _staging.HostBuffer(state.device)
-        self._downloads = _staging.HostBuffer(state.device)
 
     def run(self, request: Request, source: Pass | None = None) -> None:
         """Run a pass on all ranks. The first has its `source`, and stores the results there."""
@@ -128,7 +124,8 @@ class Passes:
         moments, row_weights = self._weight_rows(request, inputs.others)
         own_format = request.own_format or _ANY_FORMAT
         own_count = len(inputs.own_weights)
-        sizes = 4 * self._ranks.size, 4 * max(1, request.sample_count), self._bytes(own_format)
+        sample_count = ceil_div(state.layout.spans[-1].stop, request.sample_stride)
+        sizes = 4 * self._ranks.size, 4 * sample_count, self._bytes(own_format)
         buffer = torch.zeros(sum(sizes), dtype=torch.uint8, device=state.device)
         outputs = _Outputs(*_split(buffer, sizes))
         round_inputs = Round(
@@ -139,7 +136,7 @@ class Passes:
             row_weights,
             *request.weights,
             request.sample_stride,
-            outputs.samples if request.sample_count else self._unused_samples(request),
+            outputs.samples,
         )
 
         state.show_own()
@@ -153,7 +150,7 @@ class Passes:
         self._overwrites.after_round()
 
         if source is not None:
-            moments, buffer = self._downloads.download(moments, buffer)
+            moments, buffer = map(_staging.download, (moments, buffer))
             source.queued_s = stopwatch.await_device()
             self._store_results(source, moments, _Outputs(*_split(buffer, sizes)))
 
@@ -190,7 +187,7 @@ class Passes:
         overwrites = self._overwrites
         if request.mean_count:
             overwrites.note_mean(request.mean_norm)
-        held = _host_floats(source.held, len(request.held)) if source and request.held else None
+        held = host_floats(source.held, len(request.held)) if source and request.held else None
         if overwrites.is_rollback:
             if held is not None:
                 held.zero_()
@@ -222,9 +219,9 @@ class Passes:
         if source is None:
             buffer = torch.empty(sum(sizes), dtype=torch.uint8, device=self._state.device)
         else:
-            buffer = self._uploads.take(sum(sizes))
+            buffer = _staging.host_buffer(sum(sizes), torch.uint8, self._state.device)
             self._read_inputs(request, source, view(buffer))
-            buffer = self._uploads.upload(buffer)
+            buffer = _staging.upload(buffer, self._state.device)
         return view(self._ranks.broadcast(buffer))
 
     def _read_inputs(self, request: Request, source: Pass, inputs: _Inputs) -> None:
@@ -235,7 +232,7 @@ class Passes:
         inputs.factors.copy_(factors)
         matrices = source.matrices[: source.matrix_count]
         for matrix, others in zip(matrices, inputs.others.split([one.rows for one in matrices])):
-            others.copy_(_host_floats(matrix.others, matrix.rows))
+            others.copy_(host_floats(matrix.others, matrix.rows))
         own = source.own[: source.own_count]
         inputs.own_weights.copy_(_floats(_weights_of(own)))
         terms = own if request.kind == PassKind.APPLY and own else source.mean[: source.mean_count]
@@ -248,7 +245,7 @@ class Passes:
         ctypes.memmove(source.samples, outputs.samples.data_ptr(), 4 * source.sample_count)
         matrices = source.matrices[: source.matrix_count]
         for matrix, own in zip(matrices, moments.split([one.rows for one in matrices])):
-            _host_floats(matrix.own, matrix.rows).copy_(own)
+            host_floats(matrix.own, matrix.rows).copy_(own)
         first = 0
         for target in self._bytes_of(source.own[: source.own_count]):
             target.copy_(outputs.message[first : first + len(target)])
@@ -288,10 +285,6 @@ class Passes:
         weights = (own / others.lerp(own, request.row_share)).sqrt_()
         return own, weights.masked_fill_(~(weights > 0), 1)
 
-    def _unused_samples(self, request: Request) -> torch.Tensor:
-        count = math.ceil(self._state.layout.spans[-1].stop / request.sample_stride)
-        return torch.empty(count, dtype=torch.float32, device=self._state.device)
-
     def _bytes(self, layout: Format) -> int:
         return self._state.table.offsets(layout).total
 
@@ -318,7 +311,3 @@ def _split(buffer: torch.Tensor, sizes: Sequence[int]) -> list[torch.Tensor]:
 
 def _floats(values: list[float]) -> torch.Tensor:
     return torch.tensor(values, dtype=torch.float32, device="cpu")
-
-
-def _host_floats(address: int, size: int) -> torch.Tensor:
-    return _staging.host_tensor(Buffer(address, size))

@@ -9,11 +9,10 @@ import torch
 
 from ..._errors import ConfigError
 from ..._ffi._callbacks import deferring_signals
-from .._device import _staging
 from .._device._kernels import kernels_for
 from .._device._table import Table, Vectors
 from .._replica import _shards
-from .._replica._checksums import add_model_checksum
+from .._replica._checksums import model_checksum
 from .._replica._flat import overlap, part
 from .._replica._ranks import Ranks
 from .._replica._replica import Replica
@@ -196,7 +195,7 @@ class State:
                 if (values := of_segment(local[number])) is None:
                     target.zero_()
                 else:
-                    _staging.copy(target, part(values, layout.spans[number], common))
+                    target.copy_(part(values, layout.spans[number], common))
             self._ranks.send_to_first(target, encoder)
 
     def set_shared(self, span: range, values: torch.Tensor | None) -> None:
@@ -205,7 +204,7 @@ class State:
             values = torch.empty(len(span), dtype=torch.float32, device="cpu")
         self._ranks.broadcast(values)
         for index, in_segment, in_span in self.layout.overlapping(span):
-            _staging.copy(self.shared(index)[in_segment], values[in_span])
+            self.shared(index)[in_segment] = values[in_span]
 
     def checksum(self, span: range) -> int:
         """Implement `tacit_storage.checksum`. Raise ConfigError if replicas differ. Collective."""
@@ -243,15 +242,13 @@ class State:
 
     def _checksums(self, span: range) -> dict[int, tuple[int, int]]:
         """Return the tensor and the checksum of each segment in a range, by its number."""
-        parts = list(self.layout.overlapping(span))
-        totals = torch.zeros(len(parts), dtype=torch.int64, device=self.device)
-        for total, (index, in_segment, in_span) in zip(totals, parts):
-            add_model_checksum(total, span[in_span], self.shared(index)[in_segment])
-        segments = (self.table.segments[index] for index, *_ in parts)
-        return {
-            segment.number: (segment.tensor, total)
-            for segment, total in zip(segments, totals.tolist())
-        }
+        segments = []
+        sums = []
+        for index, in_segment, in_span in self.layout.overlapping(span):
+            segments.append(self.table.segments[index])
+            sums.append(model_checksum(span[in_span].start, self.shared(index)[in_segment]))
+        totals = torch.stack(sums).tolist() if sums else []
+        return {segment.number: (segment.tensor, total) for segment, total in zip(segments, totals)}
 
     def _publish(self) -> None:
         """Replace all copies of the weights that have just been written."""

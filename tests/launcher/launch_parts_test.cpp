@@ -1,6 +1,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
+#include <sys/socket.h>
 #include <sys/wait.h>
+#include <unistd.h>
 
 #include <csignal>
 
@@ -55,6 +57,19 @@ TEST(ExitStatus, DescribesExitCodeOrSignal) {
   EXPECT_EQ(exit_code(W_EXITCODE(3, 0)), 3);
   EXPECT_EQ(describe(W_EXITCODE(0, SIGKILL)), "was killed by signal 9 (Killed)");
   EXPECT_EQ(exit_code(W_EXITCODE(0, SIGKILL)), 137);
+}
+
+TEST(Spawn, KeepsNoSocketOpenInTheChild) {
+  int ends[2];
+  ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, ends), 0);
+  const Child child = spawn({"/bin/sleep", "600"}, {}, /*uses_pipes=*/true);
+  ASSERT_EQ(child.error, 0);
+  close(ends[0]);
+  char byte = 0;
+  EXPECT_EQ(recv(ends[1], &byte, 1, MSG_DONTWAIT), 0) << "the connection has not ended";
+  close(ends[1]);
+  kill(child.pid, SIGKILL);
+  waitpid(child.pid, nullptr, 0);
 }
 
 TEST(Environment, OfANativeProgramLacksTheVariablesOfOtherLaunchers) {

@@ -59,6 +59,16 @@ std::vector<pid_t> children() {
   return found;
 }
 
+// Another thread may have opened a socket, and not yet marked it as close-on-exec. A child that kept it would
+// hide the end of that connection from its peer. New descriptors get the lowest free numbers.
+void close_sockets() {
+  constexpr int searched = 4096;
+  for (int descriptor = STDERR_FILENO + 1; descriptor < searched; ++descriptor) {
+    struct stat status {};
+    if (fstat(descriptor, &status) == 0 && S_ISSOCK(status.st_mode)) close(descriptor);
+  }
+}
+
 }  // namespace
 
 Stream& Stream::operator=(Stream&& other) noexcept {
@@ -166,6 +176,7 @@ Child spawn(const std::vector<std::string>& command, const std::vector<std::stri
     sigprocmask(SIG_SETMASK, &none, nullptr);
     std::signal(SIGPIPE, SIG_DFL);  // undo the parent's SIG_IGN
     setrlimit(RLIMIT_NOFILE, &files);
+    close_sockets();
     if (uses_pipes) {
       dup2(out.write.get(), STDOUT_FILENO);
       dup2(err.write.get(), STDERR_FILENO);

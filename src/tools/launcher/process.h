@@ -66,7 +66,8 @@ struct Child {
 
 // Starts a process in its own session and process group, so that Ctrl-C does not reach it. The program is
 // looked up in the PATH of `environment`. It is killed when this process exits for any reason. Returns after
-// exec has succeeded or failed. Without `uses_pipes`, it writes to this process's standard streams.
+// exec has succeeded or failed. Without `uses_pipes`, it writes to this process's standard streams. It
+// inherits no other socket.
 Child spawn(const std::vector<std::string>& command, const std::vector<std::string>& environment,
             bool uses_pipes);
 

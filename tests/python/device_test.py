@@ -369,9 +369,9 @@ def misuse(device):
         dist.all_reduce(remote[:, 0])
     with concurrent.futures.ThreadPoolExecutor() as pool:
         assert "wrong device" in str(pool.submit(host.to, device.type).exception())
-    assert not host.copy_(remote, non_blocking=True).any()
+    assert host.copy_(remote, non_blocking=True).isnan().all()
     _streams.synchronize(device)
-    assert host.all()
+    assert host.eq(1).all()
     remote.copy_(host, non_blocking=True)
     host.zero_()
     with pytest.raises(RuntimeError, match="missing wait"):

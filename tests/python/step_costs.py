@@ -25,7 +25,6 @@ from tacit.torch._replica import _decay, _shards
 from tacit.torch._sync import _state
 
 WARM_UP = 5  # steps with checks that do not recur
-LAST_CHECKED_STEP = 32  # the counts of a longer period would otherwise include it
 totals = collections.Counter()
 
 
@@ -181,7 +180,7 @@ def train(model_name, is_sharded, dtype, period, steps):
         counts["cpu_ms"] = (time.thread_time_ns() - begin_ns - counts.pop("own_ns", 0)) / 1e6
         return counts
 
-    for _ in range(WARM_UP if period == 1 else LAST_CHECKED_STEP + 1):
+    for _ in range(WARM_UP):
         take_step(1)
     timed = [take_step(1) for _ in range(steps)]
     with CountingBytes() if dist.get_rank() == 0 else contextlib.nullcontext():  # which is slow

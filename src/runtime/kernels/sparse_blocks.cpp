@@ -192,11 +192,11 @@ void add_blocks(const tacit_sparse_term& term, std::size_t first, Buffer sum) {
 }
 
 double estimate_squared_norm(const tacit_sparse_term& term) {
-  constexpr std::size_t max_samples = 256;
+  constexpr std::size_t wanted_samples = 256;
   const SparseFormat format{term.group_size};
   const std::size_t block_bytes = format.bytes(format.block_size());
   const std::size_t blocks = (term.size + format.block_size() - 1) / format.block_size();
-  const std::size_t stride = blocks / max_samples | 1;
+  const std::size_t stride = blocks / wanted_samples | 1;
   double sum = 0;
   double samples = 0;
   for (std::size_t block = 0; block < blocks; block += stride, ++samples) {

@@ -262,6 +262,31 @@ def test_another_edit_drops_only_the_updates_of_its_weights(edit, expected, scat
         assert means == pytest.approx(expected, abs=0.01)
 
 
+def unfreeze_with_pending_updates(rolls_back):
+    """Take one step, add a tensor, and let the rounds run dry. Return the first tensor's mean."""
+    module = Weights(*torch.ones(2, 1000))
+    initial = copy.deepcopy(module.state_dict())
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD([module.tensors[0]], 0.5)
+    for step in range(80):
+        take_step(model, optimizer, *torch.full((2, 1000), float(step == 0)))
+        if step == 2:
+            optimizer.add_param_group({"params": module.tensors[1]})
+        if step == 2 and rolls_back:
+            module.load_state_dict(initial)
+    return float(module.tensors[0].data.mean())
+
+
+@pytest.mark.parametrize(("rolls_back", "expected"), [(False, 0.5), (True, 1)])
+def test_unfreezing_a_layer_keeps_the_unsent_updates_of_the_others(device, rolls_back, expected):
+    flags = {"method": launch.planned({"bits": 0.25}, rescale="none")}
+    ranks = launch.attempt(
+        unfreeze_with_pending_updates, flags=flags, device=device, rolls_back=rolls_back
+    )
+    # The round in flight is lost, which has one in 28 elements.
+    assert launch.results_of(ranks) == pytest.approx(2 * [expected], abs=0.025)
+
+
 def skip_a_step(bad_ranks, scheduling="always", clears="optimizer"):
     module = wide_model()
     model = DistributedDataParallel(module)

@@ -578,8 +578,9 @@ class Training:
     def _attach(self, optimizer: Optimizer, reduced: set[int]) -> None:
         """Create a part for an optimizer's parameters that have none, once some have gradients.
 
-        It replaces the optimizer's earlier parts, whose rounds would compete for the link. Without
-        a shared model, that would lose the other sites' steps, so it is the last resort.
+        It replaces the optimizer's earlier parts, whose rounds would compete for the link, and
+        takes over their unsent updates. Without a shared model, that would lose the other sites'
+        steps, so it is the last resort.
         """
         trained = {id(p) for p in optimized_parameters(optimizer) if p.requires_grad}
         ids = trained.difference(*(part.ids for part in self._parts))
@@ -592,6 +593,7 @@ class Training:
             for part in self._parts
             if part.replica.optimizer is optimizer and (part.has_shared_model or is_full)
         ]
+        unsent = [part.take_unsent_updates() for part in earlier]
         self._close(earlier)
         ids = ids.union(*(part.ids for part in earlier))
         if len(self._parts) == _MAX_PARTS:
@@ -614,6 +616,8 @@ class Training:
         circumstances = Circumstances(step_s, needs_equal_weights, optimizer in self._own_steps)
         part = Part(replica, self.ranks, self.collectives, circumstances)
         self._parts.append(part)
+        for updates in unsent:
+            part.add_unsent_updates(updates)
         if optimizer in self._running:  # the part begins in a closure
             part.before_step()
         for module, model in self._replicated_models().items():

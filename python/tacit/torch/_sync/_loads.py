@@ -3,7 +3,7 @@
 import contextlib
 import enum
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -17,14 +17,6 @@ class Load(enum.IntEnum):
     NONE = 0  # or other weights have come and gone
     RELOAD = 1  # of the current weights
     RETURN = 2  # other weights have stayed
-
-
-class _Overwritten(enum.Enum):
-    """What `load_state_dict` has overwritten last, since the previous step."""
-
-    NOTHING = enum.auto()
-    TRAINED_WEIGHTS = enum.auto()
-    OTHER_WEIGHTS = enum.auto()
 
 
 class _Change(NamedTuple):
@@ -41,28 +33,17 @@ class Loads:
     """
 
     def __init__(self, sampler: Sampler) -> None:
-        self._sampler = sampler
-        self._overwritten = _Overwritten.NOTHING
         self.kind = Load.NONE
         self.was_idle = False
-        self._has_reloaded = False
+        self._sampler = sampler
         self._initial = sampler.weights()
         self._trained = self._initial
-        self._replaced = self._initial  # by the first load since the latest step
         self._before_load = self._initial
+        self._has_reloaded = False
         self._change: _Change | None = None  # by the loads that have not been undone
 
-    def before_load(self, show_shared: Callable[[], None]) -> None:
-        """Call `show_shared`. The trained weights may be those from before or after that."""
-        is_as_trained = self._is_as_trained()
-        show_shared()
+    def before_load(self) -> None:
         self._before_load = self._sampler.weights()
-        if self._overwritten == _Overwritten.NOTHING:
-            self._replaced = self._before_load
-        if is_as_trained or self._is_as_trained():
-            self._overwritten = _Overwritten.TRAINED_WEIGHTS
-        else:
-            self._overwritten = _Overwritten.OTHER_WEIGHTS
 
     def after_load(self, has_written: bool) -> None:
         """A load that is not strict may have left all parameters alone."""
@@ -89,7 +70,6 @@ class Loads:
         self._trained = self._sampler.weights()
 
     def after_step(self) -> None:
-        self._overwritten = _Overwritten.NOTHING
         self._has_reloaded = False
         self._change = None
         self.kind = Load.NONE
@@ -98,27 +78,24 @@ class Loads:
     @contextlib.contextmanager
     def ignored(self) -> Iterator[None]:
         """Forget the loads in a block whose end restores the weights."""
-        before = self._overwritten, self._has_reloaded, self._change
+        before = self._has_reloaded, self._change
         try:
             yield
         finally:
-            self._overwritten, self._has_reloaded, self._change = before
+            self._has_reloaded, self._change = before
 
     def have_replaced_weights(self) -> bool:
-        if self._overwritten == _Overwritten.OTHER_WEIGHTS:
-            return not self._is_as_trained()
-        return self._overwritten == _Overwritten.TRAINED_WEIGHTS
+        """A reload counts, because the other ranks may be loading this rank's weights."""
+        if self._change is None:
+            return self._has_reloaded
+        return self._has_reloaded or _distance(self._sampler.weights(), self._trained) != 0
 
     def final_samples(self) -> list[torch.Tensor]:
         """Return the initial weights, those after the last step, and those before any load."""
-        has_loaded = self._overwritten != _Overwritten.NOTHING
-        final = self._replaced if has_loaded else self._sampler.weights()
+        final = self._sampler.weights() if self._change is None else self._change.before
         if final.is_meta or final.shape != self._trained.shape:
             final = self._trained  # the script has freed or resized them
         return [self._initial, self._trained, final]
-
-    def _is_as_trained(self) -> bool:
-        return torch.equal(self._sampler.weights().to(self._trained), self._trained)
 
 
 def _distance(samples: torch.Tensor, others: torch.Tensor) -> float:

@@ -123,7 +123,8 @@ class Part:
 
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
-        self._loads.before_load(self.before_access)
+        self.before_access()
+        self._loads.before_load()
         versions = [parameter._version for parameter in self.replica.parameters.values()]
         with contextlib.ExitStack() as stack:
             if self._edits:
@@ -138,6 +139,22 @@ class Part:
         if self._edits:
             parameters = enumerate(self.replica.parameters.values())
             self._edits.freeze(index for index, parameter in parameters if id(parameter) in ids)
+
+    def take_unsent_updates(self) -> dict[int, torch.Tensor]:
+        """Apply any pending edits, and return the updates that remain, by the parameters' ids."""
+        lookahead = self._driver.lookahead
+        if lookahead is None or not self.has_shared_model:
+            return {}
+        lookahead.edits.before_step()
+        lookahead.edits.commit()
+        lookahead.edits.cancel_step()
+        lookahead.edits.show_shared()
+        return lookahead.state.unsent_updates()
+
+    def add_unsent_updates(self, updates: dict[int, torch.Tensor]) -> None:
+        """Let the rounds send the updates of a part that this one replaces."""
+        if self._driver.lookahead:
+            self._driver.lookahead.state.add_unsent_updates(updates)
 
     def after_backward(self, loss: torch.Tensor | None, is_reduced: bool) -> None:
         """Average the gradients if the site has just done so, and the method requires it."""

@@ -153,6 +153,18 @@ class State:
         self.vectors.drift.zero_()
         self.drop_progress()
 
+    def unsent_updates(self) -> dict[int, torch.Tensor]:
+        """Move any progress to the residual, and return views of that by the parameters' ids."""
+        if self.vectors.progress is not None:
+            self.vectors.residual.add_(self.vectors.progress)
+            self.vectors = self.vectors._replace(progress=None)
+        return self._residuals()
+
+    def add_unsent_updates(self, updates: dict[int, torch.Tensor]) -> None:
+        for key, residual in self._residuals().items():
+            if key in updates:
+                residual += updates[key].to(self.device)
+
     # Single segments, by their index in the table.
 
     def shared(self, index: int) -> torch.Tensor:
@@ -239,6 +251,10 @@ class State:
         if not length:
             return 0
         return length / covered if covered else math.inf
+
+    def _residuals(self) -> dict[int, torch.Tensor]:
+        ids = map(id, self._replica.parameters.values())
+        return dict(zip(ids, self.vectors.residual.split_with_sizes(self._sizes)))
 
     def _checksums(self, span: range) -> dict[int, tuple[int, int]]:
         """Return the tensor and the checksum of each segment in a range, by its number."""

@@ -1,6 +1,6 @@
 // Runs every built-in recipe as one rank with its own training loop and optimizer. Prints the final state in
 // the same format as golden_node.
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <cstdio>
 #include <exception>

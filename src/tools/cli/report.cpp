@@ -1,7 +1,7 @@
 // `tacit report` and `tacit watch`: HTML reports of finished and running jobs.
 #include "report/report.h"
 
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <chrono>
 #include <thread>

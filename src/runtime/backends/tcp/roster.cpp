@@ -1,6 +1,6 @@
 #include "backends/tcp/roster.h"
 
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <set>

@@ -1,7 +1,7 @@
 #include "backends/tcp/share/file.h"
 
 #include <fcntl.h>
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <linux/magic.h>
 #include <openssl/evp.h>
 #include <sys/stat.h>

@@ -1,6 +1,6 @@
 #include "backends/tcp/share/share_settings.h"
 
-#include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include "backends/identity.h"
 #include "base/text.h"

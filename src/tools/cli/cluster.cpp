@@ -85,7 +85,7 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
       app.add_option("--task", flags.task, "Training task (see tacit list tasks)")->capture_default_str();
   app.add_option("--parameters", flags.parameters,
                  "Parameter count of your own model, instead of --task; requires --step-ms")
-      ->check(at_least(1))
+      ->check(CLI::Range(1.0, 5e11).description(""))
       ->excludes(task);
   app.add_option("-n,--nodes", flags.nodes, "Number of nodes (default: as in --network, otherwise 16)")
       ->check(at_least(1));

@@ -358,7 +358,7 @@ void add_script_flags(CLI::App& app, LaunchFlags& flags) {
       ->check(above_zero())
       ->capture_default_str();
   add("--state-location", flags.state_location,
-      "Where this machine keeps the state of `auto` (default: on the device if it fits)")
+      "Where this machine keeps the state of `auto`: device or host (default: on the device if it fits)")
       ->check(CLI::IsMember({"device", "host"}));
 }
 

@@ -311,6 +311,19 @@ void describe_adaptive_periods(const ClusterSetup& setup, CommandOutput& output)
       fmt::join(names, ", ")));
 }
 
+void describe_state(const ClusterSetup& setup, const Layout& layout, CommandOutput& output) {
+  constexpr double state_bytes = 10;    // per parameter
+  constexpr double host_s = 36 / 20e9;  // per parameter: the bytes of a round, over PCIe 4.0
+  const auto looks_ahead = [](const auto& entry) { return entry.second.looks_ahead; };
+  if (std::ranges::none_of(setup.methods, looks_ahead)) return;
+  const auto size = static_cast<double>(layout.size());
+  output.add_text(
+      fmt::format("auto needs {} GB of free memory on each GPU, which only FSDP2 divides among them. With "
+                  "that state in host "
+                  "memory, a step takes about {} s longer than predicted.",
+                  format_cell(state_bytes * size / 1e9, 3), format_cell(host_s * size, 2)));
+}
+
 void execute(const PlanFlags& flags) {
   const ExitOnSignal exit_on_signal;
   const ClusterSetup setup = resolve_cluster_flags(flags);
@@ -339,6 +352,7 @@ void execute(const PlanFlags& flags) {
                     "--gpu-gb-per-s.",
                     default_gpu_gb_per_s));
   }
+  if (flags.parameters && flags.gpu_gb_per_s != 0.0) describe_state(setup, scenario.layout, output);
   Json document = cli::json_of(planner, estimates);
   if (pilot) document["pilot"] = report_theory(*pilot, scenario, output);
   document["recommendation"] = report_recommendation(planner, estimates, flags, output);

@@ -103,7 +103,7 @@ class Quadratic final : public Task {
 
 std::unique_ptr<Task> make_quadratic(Args& args) {
   QuadraticSettings settings;
-  settings.dim = args.size("dim", 1000, "Number of parameters", 1e10);
+  settings.dim = args.size("dim", 1000, "Number of parameters", 1e12);
   settings.rows = args.size("rows", 1, "Rows of the parameter matrix, for codecs that use its shape", 1e10);
   if (settings.dim % settings.rows != 0) {
     fail("quadratic: {} parameters cannot be split into {} rows; use dim={}", settings.dim, settings.rows,

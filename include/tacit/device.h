@@ -96,6 +96,39 @@ typedef struct tacit_pass {
   double queued_s;     /* the time for which the pass has waited for earlier work on a device */
 } tacit_pass;
 
+/* The operations of tacit_storage.run_operation. The first two are collective, and the caller transfers their
+ * data itself. Ranks are those of the session. */
+typedef enum tacit_operation_kind {
+  /* Replaces the tensors with the mean of `weight` times the tensors over all ranks. The result must be
+   * bitwise equal on all ranks. A rank with the weight 0 contributes -0, whatever its tensors hold. */
+  TACIT_OPERATION_AVERAGE = 0,
+  /* Sends the tensors to the `targets`, and replaces them with the weighted mean of themselves and the
+   * tensors of the `sources`. The weights need not add up to 1. */
+  TACIT_OPERATION_MIX = 1,
+  /* Multiplies the change of the tensors since the previous operation of this kind by `weight`. Only push-sum
+   * needs it. */
+  TACIT_OPERATION_SCALE_UPDATE = 2,
+  /* Sums the elements of each sign. Both zeros count as positive. */
+  TACIT_OPERATION_SUM_BY_SIGN = 3,
+  /* Adds to each element the shift for its sign. */
+  TACIT_OPERATION_SHIFT_BY_SIGN = 4
+} tacit_operation_kind;
+
+typedef struct tacit_operation {
+  int kind; /* a tacit_operation_kind */
+  int role; /* TACIT_PARAMETERS or TACIT_GRADIENTS */
+  double weight;
+  int measures_distance; /* whether an average sets `squared_distance` */
+  const int *targets, *sources;
+  const double* source_weights;
+  size_t target_count, source_count;
+  double positive_shift, negative_shift;
+  /* The results, which are zero on entry. */
+  double squared_distance; /* of this rank's tensors from the average */
+  double positive_sum, negative_sum;
+  size_t positive_count;
+} tacit_operation;
+
 /* Access to the caller's tensors. They must still be bound to declare their names and shapes, but their
  * `data` may be any non-null pointer. */
 typedef struct tacit_storage {
@@ -114,6 +147,9 @@ typedef struct tacit_storage {
   /* Optional, with `run_pass`. Stores the tacit_checksum of the `size` elements of the shared model from
    * `first` on. Without it, the session reads these elements to compare them with the other ranks'. */
   int (*checksum)(void* user, size_t first, size_t size, unsigned long long* result);
+  /* Optional. A2SGD then leaves the gradients where they are. With the setting `dense_in_storage`, all rounds
+   * do, and the session itself exchanges only scalars. */
+  int (*run_operation)(void* user, tacit_operation* operation);
 } tacit_storage;
 
 /* Reliable, ordered communication between each pair of ranks. The library calls `send` and `receive` on two

@@ -39,13 +39,13 @@ typedef struct tacit_weights {
 
 /* Waits until all ranks have joined, and stores the job in `*job`, or null on failure. Under `tacit launch`,
  * the first machine's flags apply. Under torchrun, `options` takes their place: null, or a JSON object with
- * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share", "min_nodes", "heartbeat_timeout"
- * and "mbit". Collective. */
+ * any of "method", "steps", "steps_per_epoch", "ranks_per_site", "share", "min_nodes", "heartbeat_timeout",
+ * "trusted_network" and "mbit". Collective. */
 int tacit_job_open(const char* options, tacit_job** job);
 
 /* Returns a JSON object that is valid until tacit_job_close. It has this process's "rank", a list of all
  * "ranks" with their "machine", "host" and "site", the number of "restarts", and the options "method",
- * "steps", "steps_per_epoch", "share" and "min_nodes". */
+ * "steps", "steps_per_epoch", "share", "min_nodes", "mbit" and "trusted_network". */
 const char* tacit_job_describe(const tacit_job* job);
 
 /* Returns a new stream socket, which the caller owns, to a rank that makes the same call. It does not wait

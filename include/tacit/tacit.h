@@ -43,7 +43,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 19
+#define TACIT_ABI 20
 
 typedef struct tacit_session tacit_session;
 
@@ -113,7 +113,8 @@ typedef enum tacit_method_flag {
   TACIT_METHOD_LOSS = 4,            /* its schedule adapts to the loss */
   TACIT_METHOD_OPTIMIZER_STATE = 8, /* it averages or resets the optimizer's state */
   TACIT_METHOD_RUN_LENGTH = 16,     /* it needs the setting `steps`, given the current `steps_per_epoch` */
-  TACIT_METHOD_EQUAL_WEIGHTS = 32   /* it accepts the setting `equal_weights` */
+  TACIT_METHOD_EQUAL_WEIGHTS = 32,  /* it accepts the setting `equal_weights` */
+  TACIT_METHOD_DENSE = 64           /* it accepts the setting `dense_in_storage` */
 } tacit_method_flag;
 
 /* The state of a run after a step. Unknown values are NaN. */
@@ -164,6 +165,8 @@ int tacit_open(const char* method, tacit_session** session);
  *   embeddings           Names of the parameters whose rows are looked up, as by token; one per line.
  *   segments             With tacit_storage.run_pass: the ascending elements of the model, other than 0, at
  *                        which a new block of the `sparse` codec begins; one per line.
+ *   dense_in_storage     1 lets tacit_storage.run_operation transfer all models and gradients. The session
+ *                        then keeps no copy of them, so it cannot reject an update or survive a lost rank.
  *   guard                0 accepts non-finite and outlier updates.
  *   threads              Threads that compress and apply updates in host memory. Default: 1.
  *   require.NAME         Any text that must be equal on all ranks, such as a checksum of frozen weights.
@@ -206,8 +209,9 @@ int tacit_get_gradient_mode(const tacit_session* session);
 int tacit_step_flags(const tacit_session* session);
 /* Stores a line of JSON in `*json`, valid until the next call of this function or tacit_close. It holds the
  * summary that `tacit run --json` prints, as of the last log record (only rank 0 receives those), and a list
- * of "warnings". With `auto`, "plan" has the current "period", the "bits" per parameter of a message, and
- * "step_ratio", the predicted steps relative to synchronous training. Returns a tacit_status. */
+ * of "warnings". With `auto`, "plan" has the current "period", the "bits" per parameter of a message,
+ * "step_ratio", the predicted steps relative to synchronous training, and "all_reduce_steps", the time of a
+ * float32 all-reduce in steps. Returns a tacit_status. */
 int tacit_stats(tacit_session* session, const char** json);
 /* Stores this rank's current counters. The losses and the consensus distance are unknown. Returns a
  * tacit_status. */

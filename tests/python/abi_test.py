@@ -52,6 +52,7 @@ def test_python_declares_the_arguments_of_its_functions():
         ("tacit_step_flag", _native.StepFlag),
         ("tacit_method_flag", _native.MethodFlag),
         ("tacit_pass_kind", _callbacks.PassKind),
+        ("tacit_operation_kind", _callbacks.OperationKind),
     ],
 )
 def test_enums_match(name, mirror):
@@ -75,6 +76,7 @@ def test_enums_match(name, mirror):
         ("tacit_rows", _callbacks.Rows),
         ("tacit_weight_decay", _callbacks.WeightDecay),
         ("tacit_pass", _callbacks.Pass),
+        ("tacit_operation", _callbacks.Operation),
         ("tacit_weight_piece", _callbacks.WeightPiece),
     ],
 )

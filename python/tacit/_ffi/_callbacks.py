@@ -88,6 +88,34 @@ class Pass(ctypes.Structure):
     ]
 
 
+class OperationKind(enum.IntEnum):
+    AVERAGE = 0
+    MIX = 1
+    SCALE_UPDATE = 2
+    SUM_BY_SIGN = 3
+    SHIFT_BY_SIGN = 4
+
+
+class Operation(ctypes.Structure):
+    _fields_ = [
+        ("kind", _int),
+        ("role", _int),
+        ("weight", ctypes.c_double),
+        ("measures_distance", _int),
+        ("targets", ctypes.POINTER(_int)),
+        ("sources", ctypes.POINTER(_int)),
+        ("source_weights", ctypes.POINTER(ctypes.c_double)),
+        ("target_count", _size),
+        ("source_count", _size),
+        ("positive_shift", ctypes.c_double),
+        ("negative_shift", ctypes.c_double),
+        ("squared_distance", ctypes.c_double),
+        ("positive_sum", ctypes.c_double),
+        ("negative_sum", ctypes.c_double),
+        ("positive_count", _size),
+    ]
+
+
 class State(ctypes.Structure):
     _fields_ = [
         ("segments", _pointer),
@@ -175,6 +203,7 @@ class Storage(_Callbacks):
         ("synchronize", _callback()),
         ("run_pass", _callback(ctypes.POINTER(Pass))),
         ("checksum", _callback(_size, _size, ctypes.POINTER(ctypes.c_ulonglong))),
+        ("run_operation", _callback(ctypes.POINTER(Operation))),
     ]
 
 

@@ -10,7 +10,7 @@ import threading
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 19
+ABI = 20
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -74,6 +74,7 @@ class MethodFlag(enum.IntFlag):
     OPTIMIZER_STATE = 8
     RUN_LENGTH = 16
     EQUAL_WEIGHTS = 32
+    DENSE = 64
 
 
 class Tensor(ctypes.Structure):

@@ -169,6 +169,11 @@ void BoundStorage::run_pass(tacit_pass& pass) {
     fail<ErrorKind::callback>("tacit_storage.run_pass failed");
 }
 
+void BoundStorage::run_operation(tacit_operation& operation) {
+  if (callbacks_->run_operation(callbacks_->user, &operation) != 0)
+    fail<ErrorKind::callback>("tacit_storage.run_operation failed");
+}
+
 std::optional<std::uint64_t> BoundStorage::shared_checksum(Chunk range) {
   if (!callbacks_ || callbacks_->checksum == nullptr) return std::nullopt;
   unsigned long long result = 0;

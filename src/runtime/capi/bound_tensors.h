@@ -52,6 +52,8 @@ class BoundStorage final : public ModelStorage {
   bool is_direct() const override { return !callbacks_; }
   bool runs_passes() const override { return callbacks_ && callbacks_->run_pass != nullptr; }
   void run_pass(tacit_pass& pass) override;
+  bool runs_operations() const override { return callbacks_ && callbacks_->run_operation != nullptr; }
+  void run_operation(tacit_operation& operation) override;
   std::optional<std::uint64_t> shared_checksum(Chunk range) override;
   void fetch_row_moments(std::size_t tensor, Vec moments) override;
   void synchronize() override;

@@ -50,6 +50,7 @@ tcp::JobOptions parse_job_options(const char* text) {
   options.share = json.value("share", options.share);
   options.min_machines = json.value("min_nodes", options.min_machines);
   options.heartbeat_timeout_s = json.value("heartbeat_timeout", options.heartbeat_timeout_s);
+  options.trusts_network = json.value("trusted_network", options.trusts_network);
   return options;
 }
 
@@ -117,7 +118,8 @@ std::string describe_job(const tcp::LocalNetwork& network) {
       {"rank", network.rank},          {"ranks", ranks},
       {"restarts", roster.restarts()}, {"method", options.method},
       {"steps", options.steps},        {"steps_per_epoch", options.steps_per_epoch},
-      {"share", options.share},        {"min_nodes", options.min_machines}};
+      {"share", options.share},        {"min_nodes", options.min_machines},
+      {"mbit", options.mbit},          {"trusted_network", options.trusts_network}};
   return dump(description);
 }
 

@@ -126,6 +126,7 @@ void apply_setting(tacit_session& session, const std::string& key, const std::st
     if (settings.threads == 0) fail("threads must be at least 1, got '{}'", value);
     return;
   }
+  if (key == "dense_in_storage") return parse_flag(key, value, settings.dense_in_storage);
   if (key == "guard") return parse_flag(key, value, settings.guard);
   if (key == "timeout_s") {
     const auto seconds = tacit::parse_number<double>(value);
@@ -244,6 +245,15 @@ void start_on_own_network(tacit_session& session) {
   start_on(std::make_shared<tacit::CallbackBackend>(*session.network, timeout_s));
 }
 
+void check_dense_in_storage(const tacit_session& session) {
+  if (!session.settings.dense_in_storage) return;
+  if (!session.memory.runs_operations() || !(session.group || session.network))
+    fail(
+        "dense_in_storage: this setting needs tacit_storage.run_operation, and a tacit_job or tacit_network");
+  if (!method_of(session).is_dense())
+    fail("dense_in_storage: this method has rounds that the storage cannot run");
+}
+
 void start(tacit_session& session) {
   constexpr const char* dtypes[] = {"float32", "float64", "float16", "bfloat16"};
   tacit::LoopSettings& settings = session.settings;
@@ -257,6 +267,7 @@ void start(tacit_session& session) {
   if (settings.layout.size() == 0) fail("no parameters are bound; call tacit_bind first");
   settings.options.endless = true;
   limit_schedule(session);
+  check_dense_in_storage(session);
   for (const tacit::BoundTensor& tensor : parameters)
     settings.config_entries.push_back({"type of " + tensor.name, dtypes[tensor.dtype]});
   settings.config_entries.push_back(
@@ -381,7 +392,8 @@ int tacit_method_flags(const tacit_session* session) {
            (method.schedule->wants_loss ? TACIT_METHOD_LOSS : 0) |
            (method.optimizer_state != tacit::OptimizerStatePolicy::keep ? TACIT_METHOD_OPTIMIZER_STATE : 0) |
            (method.schedule->depends_on_run_length(known) ? TACIT_METHOD_RUN_LENGTH : 0) |
-           (method.schedule->adapts_to_link || method.keeps_models_equal() ? TACIT_METHOD_EQUAL_WEIGHTS : 0);
+           (method.schedule->adapts_to_link || method.keeps_models_equal() ? TACIT_METHOD_EQUAL_WEIGHTS : 0) |
+           (method.is_dense() ? TACIT_METHOD_DENSE : 0);
   });
 }
 
@@ -410,7 +422,8 @@ int tacit_stats(tacit_session* session, const char** json) {
         node != nullptr && loop.run().method.schedule->adapts_to_link) {
       document["plan"] = {{"period", node->period()},
                           {"bits", node->message_plan().bits},
-                          {"step_ratio", node->forecast().steps}};
+                          {"step_ratio", node->forecast().steps},
+                          {"all_reduce_steps", node->forecast().all_reduce_steps}};
     }
     session->stats = tacit::dump_json(document);
     *json = session->stats.c_str();

@@ -76,11 +76,15 @@ bool AverageScalars::is_idle() const {
   return totals.abstained == node_.engine.size() && has_ended;
 }
 
-void AverageScalars::close(double squared_norm) {
+double AverageScalars::mean_squared_norm() const {
+  return sums_[distance] / (node_.engine.size() - vote_totals().abstained);
+}
+
+void AverageScalars::close(double consensus_distance) {
   ++node_.global_rounds;
   unapplied_samples_ = 0;
   node_.vote_totals = vote_totals();
-  const AverageStats stats = statistics(squared_norm);
+  const AverageStats stats = statistics(consensus_distance);
   node_.schedule.on_anchor_updated();
   if (node_.method.rescales) update_scale();
   // A training script that is out of data does not know the current learning rate, so the period is frozen.
@@ -93,13 +97,11 @@ void AverageScalars::update_scale() {
   if (scale_.observe(energies, node_.global_rounds)) ++node_.back_offs;
 }
 
-AverageStats AverageScalars::statistics(double squared_norm) const {
+AverageStats AverageScalars::statistics(double consensus_distance) const {
   const Schedule& schedule = *node_.method.schedule;
   const long step = node_.batch.step;
   const int nodes = node_.engine.size();
-  const double contributors = nodes - node_.vote_totals.abstained;
-  const double drift =
-      schedule.wants_consensus_distance ? sums_[distance] / contributors - squared_norm : std::nan("");
+  const double drift = schedule.wants_consensus_distance ? consensus_distance : std::nan("");
   const double previous_lr = step > 0 ? node_.method.lr(step - 1, node_.horizon) : 0;
   AverageStats stats{step, sums_[losses] / sums_[batches], drift, node_.lr(), previous_lr};
   if (schedule.wants_times) {

@@ -58,8 +58,11 @@ class AverageScalars {
   [[nodiscard]] std::span<double> values() { return {sums_.data(), node_.method.average_scalars()}; }
   // Returns whether the sums show that the training script has made its last update on all ranks.
   [[nodiscard]] bool is_idle() const;
-  // Passes the sums to the node and the schedule. `squared_norm` is that of the averaged update.
-  void close(double squared_norm);
+  // Returns the mean of the squared norms that the nodes have passed to open(), once the sums have arrived.
+  [[nodiscard]] double mean_squared_norm() const;
+  // Passes the sums to the node and the schedule, which may need the models' mean squared distance from their
+  // average.
+  void close(double consensus_distance);
   // Returns the work in an aborted round to the node, so that the next round counts it.
   void roll_back();
 
@@ -95,7 +98,7 @@ class AverageScalars {
     return std::span(sums_).subspan(first_of_scale, UpdateScale::scalars);
   }
   [[nodiscard]] Votes vote_totals() const { return Votes::unpack(sums_[votes_a], sums_[votes_b]); }
-  [[nodiscard]] AverageStats statistics(double squared_norm) const;
+  [[nodiscard]] AverageStats statistics(double consensus_distance) const;
   [[nodiscard]] RoundTimes shared_times() const;
   void share_times(const PeriodStats& stats);
   void update_scale();

@@ -103,8 +103,9 @@ void AveragingRound::apply() {
     return distance;
   };
   const bool reads_model = keeps_model || snapshot_.size > 0 || node_.method.recipe.merge > 0;
-  scalars_.close(node_.parameters.pass(
-      range(), reads_model ? Parameters::Access::update : Parameters::Access::write, apply_chunk));
+  const double squared_norm_of_mean = node_.parameters.pass(
+      range(), reads_model ? Parameters::Access::update : Parameters::Access::write, apply_chunk);
+  scalars_.close(scalars_.mean_squared_norm() - squared_norm_of_mean);
   if (snapshot_.size == 0) node_.mass = merged(node_.method.recipe, 1, node_.mass);
 }
 

@@ -14,8 +14,11 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
 }
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
+//
+// If the storage transfers the models, model() is empty, so the engine carries only the mass. A missing
+// neighbor is then noticed by the engine, whose errors name it.
 void GossipRound::open() {
-  if (node_.config.in_storage) {
+  if (node_.config.in_storage && !node_.config.storage_transfers) {
     node_.parameters.pass(
         node_.parameters.all(), Parameters::Access::read,
         [&](const Parameters::Visit& visit) { ops::copy(visit.x, visit.chunk.of(model())); });
@@ -25,6 +28,7 @@ void GossipRound::open() {
 
 // A training script's tensors change only after the whole round has been received.
 void GossipRound::close() {
+  if (node_.config.storage_transfers) return mix_in_storage();
   if (mode_ != GossipMode::exact) {
     node_.mass = receive(model(), model());
   } else if (buffers_.mixed.size > 0) {
@@ -51,6 +55,23 @@ void GossipRound::mix_in_place() {
     mix_exact(messages, segment(k), segment(k));
     request_.release();
   }
+}
+
+// Under push-sum, the tensors hold each model divided by its mass.
+void GossipRound::mix_in_storage() {
+  const Messages messages = request_.wait_for_all();
+  source_weights_.clear();
+  for (std::size_t k = 0; k < messages.size(); ++k)
+    source_weights_.push_back(step_size_ * peers_.weights[k] * messages[k].scalars[0]);
+  node_.mass = mixed_mass(messages);
+  request_.release();
+  tacit_operation mix = make_operation(TACIT_OPERATION_MIX, TACIT_PARAMETERS, own_weight() * mass_);
+  mix.targets = to_.data();
+  mix.target_count = to_.size();
+  mix.sources = from_.data();
+  mix.source_weights = source_weights_.data();
+  mix.source_count = from_.size();
+  node_.run_in_storage(mix);
 }
 
 // The graph connects groups. A node exchanges with the nodes at the same position in the neighboring groups.
@@ -81,7 +102,8 @@ void GossipRound::send(long step, Buffer model, double mass, std::size_t slot) {
 }
 
 Message GossipRound::encode(long step, Buffer model) {
-  const std::span<const double> scalars{&mass_, node_.config.push_sum ? std::size_t{1} : 0};
+  const bool sends_mass = node_.config.push_sum || node_.config.storage_transfers;
+  const std::span<const double> scalars{&mass_, sends_mass ? std::size_t{1} : 0};
   if (mode_ == GossipMode::exact) return {model, {}, scalars};
   wait_sent(slot_);
   Buffer values = model;
@@ -132,7 +154,7 @@ void GossipRound::mix_exact(Messages messages, Buffer own, Buffer out) {
   terms_.clear();
   in_rank_order([&](int k, float weight) {
     if (k < 0) {
-      terms_.push_back({(1 - step_size_) + step_size_ * weight, own});
+      terms_.push_back({own_weight(), own});
     } else {
       terms_.push_back({step_size_ * weight, messages[static_cast<std::size_t>(k)].buffer});
     }

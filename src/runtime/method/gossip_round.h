@@ -31,6 +31,7 @@ class GossipRound {
   [[nodiscard]] Buffer model() const { return node_.config.in_storage ? buffers_.received : buffers_.x; }
   [[nodiscard]] Buffer segment(int index) const { return slice(model(), index, segments_); }
   void mix_in_place();
+  void mix_in_storage();
   void find_peers(long step);
   [[nodiscard]] Message encode(long step, Buffer model);
   // Calls body(message index, weight) for each neighbor and for this node (index -1), in rank order.
@@ -39,6 +40,7 @@ class GossipRound {
   [[nodiscard]] ByteView payload(Messages messages, int k) const {
     return k < 0 ? messages_[slot_] : messages[static_cast<std::size_t>(k)].bytes;
   }
+  [[nodiscard]] float own_weight() const { return (1 - step_size_) + step_size_ * peers_.self; }
   [[nodiscard]] double mixed_mass(Messages messages) const;
   void mix_exact(Messages messages, Buffer own, Buffer out);
   void mix_d2(Messages messages, Buffer own, Buffer out);
@@ -58,6 +60,7 @@ class GossipRound {
   Request sent_tracker_;
   std::vector<std::size_t> sizes_;  // of the encoded messages, if those are known
   std::vector<Term> terms_;
+  std::vector<double> source_weights_;
 
   // The open round.
   Neighbors peers_;

@@ -5,7 +5,8 @@ namespace tacit {
 GradientRound::GradientRound(NodeContext& node)
     : node_(node),
       compressed_(*node.method.gradients, node.layout, outbox_, node.engine),
-      exact_(*node.method.exact, node.layout, outbox_, node.engine) {}
+      exact_(*node.method.exact, node.layout, outbox_, node.engine),
+      stored_(node) {}
 
 // A training script validates its own gradient, unless that gradient is sent.
 bool GradientRound::reads_gradient() const {
@@ -14,7 +15,7 @@ bool GradientRound::reads_gradient() const {
 }
 
 CompressedAllReduce& GradientRound::all_reduce() {
-  const bool compresses = &node_.method.gradient_codec(node_.rounds.due) == node_.method.gradients.get();
+  const bool compresses = &global_codec() == node_.method.gradients.get();
   return is_global_ && compresses ? compressed_ : exact_;
 }
 
@@ -35,7 +36,7 @@ AllReduceInput GradientRound::input(double weight) {
 }
 
 bool GradientRound::overlaps() const {
-  return node_.engine.has_async_progress() &&
+  return node_.engine.has_async_progress() && !node_.config.storage_transfers &&
          (node_.method.all_reduces_gradients() || node_.schedule.state().averages_next_gradient()) &&
          node_.method.gradients->bucket_elements > 0;
 }
@@ -51,23 +52,27 @@ void GradientRound::send_ready(long step, std::size_t first) {
   }
 }
 
+// Fetches the gradient if the step needs it.
+bool GradientRound::is_finite() {
+  if (is_in_storage()) return stored_.measure();
+  if (!reads_gradient()) return true;
+  if (node_.storage != nullptr) node_.storage->fetch(Role::gradient, 0, unsent());
+  return ops::all_finite(unsent());
+}
+
 void GradientRound::check() {
   const Batch& batch = node_.batch;
-  ModelStorage* const storage = node_.storage;
   // Dividing by a vanishing learning rate would blow up the residual, and momentum would preserve the damage
   // until the learning rate rises again.
   lr_ = std::max(node_.lr(), node_.peak_lr / 10);
   is_global_ = node_.method.all_reduces_gradients() || node_.rounds.due == SyncAction::gradients;
-  if (storage != nullptr && reads_gradient() && !batch.out_of_data)
-    storage->fetch(Role::gradient, 0, unsent());
-  usable_ = !batch.out_of_data && std::isfinite(batch.loss) && compressed_.dense().finite() &&
-            (!reads_gradient() || ops::all_finite(unsent()));
+  usable_ = !batch.out_of_data && is_finite() && std::isfinite(batch.loss) && compressed_.dense().finite();
   node_.votes.out_of_data = batch.out_of_data ? 1 : 0;
   // Running out of data after some buckets were sent also invalidates the gradient.
   const bool sends_nothing = batch.out_of_data && unsent().size == node_.buffers.gradient.size;
   node_.votes.not_finite = usable_ || sends_nothing ? 0 : 1;
   if (node_.votes.not_finite > 0) ++node_.dropped_steps;
-  if (!usable_ && (reads_gradient() || node_.method.correction != Correction::none))
+  if (!usable_ && !is_in_storage() && (reads_gradient() || node_.method.correction != Correction::none))
     ops::fill(unsent(), -0.0F);  // unlike +0, it changes no sum
 }
 
@@ -76,14 +81,17 @@ void GradientRound::open() {
   const auto [first, second] = node_.votes.pack();
   scalars_ = {usable_ ? 1.0 : 0.0, first, second, is_global_ ? std::exchange(node_.wait_term, 0) : 0};
   awaits_result_ = true;
-  all_reduce().open(input(usable_ ? node_.batch_size : 0));
+  const AllReduceInput own = input(usable_ ? node_.batch_size : 0);
+  is_in_storage() ? stored_.open(global_codec(), own.scalars, own.weight) : all_reduce().open(own);
   if (is_global_ && usable_) residual_lr_ = lr_;
   status_.mark_sent(node_.phase);
 }
 
 bool GradientRound::close() {
   if (!status_.open) return true;
-  if (all_reduce().next_pass()) {
+  if (is_in_storage()) {
+    stored_.close();
+  } else if (all_reduce().next_pass()) {
     status_.mark_sent(node_.phase);
     return false;
   }
@@ -101,6 +109,7 @@ bool GradientRound::close() {
     usable_ = false;
     compressed_.roll_back();
   }
+  if (usable_ && is_in_storage()) stored_.apply();
   return true;
 }
 

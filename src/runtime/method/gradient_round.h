@@ -1,7 +1,7 @@
 #pragma once
 
 #include "method/compressed_all_reduce.h"
-#include "method/node_context.h"
+#include "method/storage_rounds.h"
 
 namespace tacit {
 
@@ -33,6 +33,10 @@ class GradientRound {
 
  private:
   [[nodiscard]] bool reads_gradient() const;
+  [[nodiscard]] const Codec& global_codec() const { return node_.method.gradient_codec(node_.rounds.due); }
+  // Returns whether the current step's gradient stays in the storage.
+  [[nodiscard]] bool is_in_storage() const { return is_global_ && stored_.supports(global_codec()); }
+  [[nodiscard]] bool is_finite();
   [[nodiscard]] Buffer unsent() { return compressed_.dense().unsent(node_.buffers.gradient); }
   [[nodiscard]] CompressedAllReduce& all_reduce();
   [[nodiscard]] AllReduceInput input(double weight);
@@ -40,6 +44,7 @@ class GradientRound {
   NodeContext& node_;
   Outbox outbox_;
   CompressedAllReduce compressed_, exact_;
+  StorageGradients stored_;
   RoundStatus status_;
   // Summed over nodes: 1 if the gradient is usable, the packed Votes, and the estimator term for the fraction
   // of a step spent waiting.

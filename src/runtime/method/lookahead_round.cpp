@@ -213,7 +213,7 @@ void LookaheadRound::apply() {
     all_reduce_.release();
   }
   ++node_.average_count;
-  scalars_.close(0);
+  scalars_.close(scalars_.mean_squared_norm());
 }
 
 void LookaheadRound::apply_mean() {

@@ -18,6 +18,19 @@ const Codec& Method::gradient_codec(SyncAction due) const {
   return due == SyncAction::gradients && gradients->decodes_correction ? *exact : *gradients;
 }
 
+bool Method::is_dense() const {
+  const auto is_exact = [](const Codec& used) { return used.element_type == DType::float32; };
+  const bool compresses =
+      !is_exact(*codec) || !is_exact(*global_codec) || !(is_exact(*gradients) || gradients->two_means);
+  const bool has_partial_rounds =
+      recipe.delay > 0 || recipe.fragments > 1 || recipe.merge > 0 || recipe.group_size > 1;
+  const bool keeps_vectors = correction != Correction::none ||
+                             optimizer_state != OptimizerStatePolicy::keep || outer->needs_anchor ||
+                             outer_on == OuterOn::gossip || schedule->wants_drift;
+  const bool adapts = schedule->adapts_to_link || looks_ahead || rescales;
+  return !compresses && !has_partial_rounds && !keeps_vectors && !adapts;
+}
+
 double Method::gradient_buckets(const Layout& layout) const {
   const auto bucket = static_cast<double>(gradients->bucket_elements);
   return bucket > 0 ? std::ceil(static_cast<double>(layout.size()) / bucket) : 1;

@@ -72,6 +72,9 @@ struct Method {
   [[nodiscard]] bool keeps_models_equal() const {
     return all_reduces_gradients() && !gradients->decodes_correction && !gossips();
   }
+  // Returns whether all rounds are blocking, and average or mix whole float32 vectors, or use A2SGD's two
+  // means. A storage can then run them; see tacit_operation.
+  [[nodiscard]] bool is_dense() const;
   // Returns the codec for a gradient average. A warm-up must keep the models equal, so it bypasses a codec
   // that only corrects local gradients.
   [[nodiscard]] const Codec& gradient_codec(SyncAction due) const;

@@ -10,6 +10,7 @@ Node::Node(const NodeSettings& settings, Engine& engine)
       gradients_(context_),
       scalars_(context_),
       averaging_(context_, scalars_),
+      storage_average_(context_, scalars_),
       lookahead_(settings.method.looks_ahead ? std::make_optional<LookaheadRound>(context_, scalars_)
                                              : std::nullopt),
       delayed_(context_, gossip_, delayed_average(), scalars_),
@@ -38,6 +39,11 @@ bool Node::averages_exactly() const {
   return context_.rounds.due == SyncAction::exact && !has_external_state();
 }
 
+Average& Node::blocking_average() {
+  if (context_.config.storage_transfers) return storage_average_;
+  return averages_exactly() ? averaging_ : delayed_average();
+}
+
 Average& Node::delayed_average() {
   return lookahead_ ? static_cast<Average&>(*lookahead_) : averaging_;
 }
@@ -56,6 +62,13 @@ void Node::adopt_fetched() {
   ops::copy(fetch_buffer(), buffers.debiased);
 }
 
+// Takes the place of adopt_fetched() if the storage transfers the model. A factor of 1 marks an update's
+// start.
+void Node::scale_stored_update(double factor) {
+  if (context_.config.push_sum && context_.config.storage_transfers)
+    context_.run_in_storage(make_operation(TACIT_OPERATION_SCALE_UPDATE, TACIT_PARAMETERS, factor));
+}
+
 void Node::fetch_model() {
   if (context_.storage == nullptr || is_in_storage()) return;
   context_.parameters.fetch(0, fetch_buffer());
@@ -64,6 +77,7 @@ void Node::fetch_model() {
 
 void Node::store_model() {
   if (context_.storage != nullptr && !is_in_storage()) context_.parameters.store(0, model());
+  scale_stored_update(1);
 }
 
 void Node::read_stored_model(Buffer to) const {
@@ -97,6 +111,7 @@ void Node::begin(long step) {
   if (is_in_storage()) {
     read_stored_model(buffers.anchor);
     read_stored_model(buffers.reference);
+    scale_stored_update(1);
     return;
   }
   if (buffers.anchor.size > 0) ops::copy(parameters(), buffers.anchor);
@@ -187,6 +202,8 @@ void Node::end_update() {
     storage->synchronize();
   if (storage == nullptr) {
     require_finite(context_.parameters.all());
+  } else if (context_.config.storage_transfers) {
+    scale_stored_update(1 / context_.mass);
   } else if (!is_in_storage()) {
     if (!is_fetched) context_.parameters.fetch(0, fetch_buffer());
     check_fetched_update();
@@ -256,7 +273,7 @@ void Node::open_round() {
 void Node::open_blocking_round() {
   if (context_.rounds.starts == RoundType::none) return;
   sent_stats_ = context_.stats;
-  blocking_average_ = averages_exactly() ? &averaging_ : &delayed_average();
+  blocking_average_ = &blocking_average();
   context_.rounds.starts == RoundType::average ? blocking_average_->send({}) : gossip_.open();
   blocking_.mark_sent(context_.phase);
 }

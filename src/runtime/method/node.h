@@ -7,6 +7,7 @@
 #include "method/gradient_round.h"
 #include "method/link_probe.h"
 #include "method/lookahead_round.h"
+#include "method/storage_rounds.h"
 
 namespace tacit {
 
@@ -156,7 +157,9 @@ class Node {
  private:
   void begin_step();
   [[nodiscard]] bool averages_exactly() const;
+  [[nodiscard]] Average& blocking_average();
   [[nodiscard]] Average& delayed_average();
+  void scale_stored_update(double factor);
   [[nodiscard]] Buffer fetch_buffer() const;
   void adopt_fetched();
   void read_stored_model(Buffer to) const;
@@ -172,6 +175,7 @@ class Node {
   GradientRound gradients_;
   AverageScalars scalars_;
   AveragingRound averaging_;
+  StorageAverage storage_average_;
   std::optional<LookaheadRound> lookahead_;
   DelayedRound delayed_;
   DriftRound drift_round_;

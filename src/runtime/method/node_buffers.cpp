@@ -54,6 +54,7 @@ std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& lay
 
 void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
+  if (config.storage_transfers) return;
   if (config.is_external) {
     if (method.reads_gradients()) visit("gradient", BufferKind::scratch, buffers.gradient);
     return;
@@ -116,7 +117,9 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
   if (storage == nullptr) return config;
   config.is_external = storage->runs_passes();
   config.owns_memory = engine.sends_copies();
-  config.in_storage = can_work_in_storage(method, config);
+  config.storage_transfers = storage->transfers_vectors();
+  config.in_storage = config.storage_transfers || can_work_in_storage(method, config);
+  if (config.storage_transfers) return config;
   const bool measures_from_anchor = config.in_storage && has_anchor(method);
   config.keeps_reference =
       method.exchanges_models() && !method.looks_ahead &&

@@ -17,9 +17,10 @@ struct BufferConfig {
   bool in_place = false;    // neighbors receive copies, so mixing may overwrite the sent buffer
   bool elastic = false;     // a membership change can abort an average, which must leave the model intact
   bool in_storage = false;  // the parameters are only in a training script's tensors; see Parameters
-  bool keeps_reference = false;  // see NodeBuffers::reference
-  bool owns_memory = false;      // the buffers need not come from the engine, so they can outlive it
-  bool is_external = false;      // the storage holds the anchor, the residual and the drift
+  bool keeps_reference = false;    // see NodeBuffers::reference
+  bool owns_memory = false;        // the buffers need not come from the engine, so they can outlive it
+  bool is_external = false;        // the storage holds the anchor, the residual and the drift
+  bool storage_transfers = false;  // the storage averages and mixes its tensors, so there are no buffers
 };
 
 struct NodeBuffers {

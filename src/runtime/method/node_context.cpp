@@ -5,6 +5,14 @@
 
 namespace tacit {
 
+tacit_operation make_operation(tacit_operation_kind kind, tacit_role role, double weight) {
+  tacit_operation operation{};
+  operation.kind = kind;
+  operation.role = role;
+  operation.weight = weight;
+  return operation;
+}
+
 NodeContext::NodeContext(const NodeSettings& settings, Engine& node_engine)
     : method(settings.method),
       layout(settings.layout),
@@ -62,6 +70,20 @@ bool NodeContext::accepts_update(const UpdateNorm& norm) {
   update_rejected = !storage->accepts_update(norm);
   if (update_rejected) stats.samples = 0;
   return !update_rejected;
+}
+
+// A device transfers asynchronously, so its time is known only after a wait that most schedules do not need.
+tacit_operation NodeContext::run_in_storage(tacit_operation operation) {
+  const bool transfers = operation.kind == TACIT_OPERATION_AVERAGE || operation.kind == TACIT_OPERATION_MIX;
+  const bool is_timed = transfers && method.schedule->wants_times;
+  if (is_timed) storage->synchronize();
+  const double begin_s = engine.now();
+  storage->run_operation(operation);
+  if (is_timed) {
+    storage->synchronize();
+    stats.waited_s += engine.now() - begin_s;
+  }
+  return operation;
 }
 
 void NodeContext::reset_inner_state() {

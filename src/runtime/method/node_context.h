@@ -18,6 +18,9 @@ struct PeriodStats {
   double lr_sum = 0;
 };
 
+// Returns an operation of the storage whose other fields are zero.
+tacit_operation make_operation(tacit_operation_kind kind, tacit_role role, double weight = 0);
+
 struct NodeContext {
   NodeContext(const NodeSettings& settings, Engine& node_engine);
 
@@ -37,6 +40,8 @@ struct NodeContext {
   // storage checks updates, throws Error if the norm is not finite.
   bool accepts_update(double squared_norm, Buffer before);
   bool accepts_update(const UpdateNorm& norm);
+  // Runs an operation of the storage, and returns it with its results.
+  tacit_operation run_in_storage(tacit_operation operation);
   void reset_inner_state();
   void clear_residuals() const;
   // Resets the public copies of CHOCO-SGD to a model that all nodes hold.

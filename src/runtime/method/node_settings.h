@@ -63,6 +63,11 @@ class ModelStorage {
   virtual void run_pass(tacit_pass& /*pass*/) {}
   // Implements tacit_storage.checksum, if the storage has it.
   virtual std::optional<std::uint64_t> shared_checksum(Chunk /*range*/) { return std::nullopt; }
+  // Returns whether the storage has tacit_storage.run_operation, and whether it has the setting
+  // `dense_in_storage`.
+  [[nodiscard]] virtual bool runs_operations() const { return false; }
+  [[nodiscard]] virtual bool transfers_vectors() const { return false; }
+  virtual void run_operation(tacit_operation& /*operation*/) {}
   // Reports whether the gradients of all nodes were finite, after a gradient all-reduce over all nodes.
   virtual void report_gradients_finite(bool /*finite*/) {}
 

@@ -10,7 +10,7 @@ bool GuardedStorage::runs_passes() const {
 
 void GuardedStorage::begin_generation(Engine& engine, const std::vector<std::string>& names) {
   needs_repair_ = false;
-  if (context_.method.exchanges_models() && context_.settings.guard)
+  if (context_.method.exchanges_models() && context_.settings.guard && !transfers_vectors())
     guard_.emplace(engine, names, context_.warnings);
 }
 
@@ -22,12 +22,19 @@ void GuardedStorage::prepare_step(Replica& replica) {
   needs_average_ = false;
   if (needs_repair_) repair(replica);
   needs_repair_ = false;
-  has_fetched_gradient_ = false;
+  gradient_use_ = GradientUse::none;
 }
 
 void GuardedStorage::return_gradient(Buffer gradient) {
-  context_.events.has_new_gradients = has_fetched_gradient_ && !context_.progress.is_out_of_data();
-  if (context_.events.has_new_gradients) storage_.put(Role::gradient, 0, gradient);
+  context_.events.has_new_gradients =
+      gradient_use_ != GradientUse::none && !context_.progress.is_out_of_data();
+  if (context_.events.has_new_gradients && gradient_use_ == GradientUse::fetched)
+    storage_.put(Role::gradient, 0, gradient);
+}
+
+void GuardedStorage::run_operation(tacit_operation& operation) {
+  if (operation.role == TACIT_GRADIENTS) gradient_use_ = GradientUse::in_storage;
+  storage_.run_operation(operation);
 }
 
 void GuardedStorage::run_pass(tacit_pass& pass) {
@@ -57,7 +64,7 @@ std::uint64_t GuardedStorage::checksum_of(const Node& node, Chunk range) {
 }
 
 void GuardedStorage::fetch(TensorList tensors, std::size_t first, Buffer to) {
-  if (tensors.role == Role::gradient) has_fetched_gradient_ = true;
+  if (tensors.role == Role::gradient) gradient_use_ = GradientUse::fetched;
   if (substitute_ != nullptr && tensors.role == Role::parameters) return ops::copy(view(first, to.size), to);
   if (substitute_ != nullptr && tensors.role == Role::statistics)
     return ops::write(substitute_->statistics, to);

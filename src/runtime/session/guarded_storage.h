@@ -57,6 +57,9 @@ class GuardedStorage final : public ModelStorage {
   bool is_direct() const override { return storage_.is_direct(); }
   bool runs_passes() const override;
   void run_pass(tacit_pass& pass) override;
+  bool runs_operations() const override { return storage_.runs_operations(); }
+  bool transfers_vectors() const override { return context_.settings.dense_in_storage; }
+  void run_operation(tacit_operation& operation) override;
   void fetch_row_moments(std::size_t tensor, Vec moments) override {
     storage_.fetch_row_moments(tensor, moments);
   }
@@ -70,6 +73,8 @@ class GuardedStorage final : public ModelStorage {
   void finish(double weight) override;
 
  private:
+  enum class GradientUse : unsigned char { none, fetched, in_storage };
+
   void repair(Replica& replica);
 
   ModelStorage& storage_;
@@ -77,7 +82,7 @@ class GuardedStorage final : public ModelStorage {
   std::optional<UpdateGuard> guard_;
   const Replica::Snapshot* substitute_ = nullptr;
   double final_weight_ = 0;
-  bool has_fetched_gradient_ = false;
+  GradientUse gradient_use_ = GradientUse::none;  // in this step
   bool needs_repair_ = false;
   bool needs_average_ = false;  // of the shared models
   bool state_was_reset_ = false;

@@ -21,6 +21,7 @@ struct LoopSettings {
   std::function<bool()> interrupted = {};
   std::vector<ConfigEntry> config_entries = {};  // further settings that must be equal on all processes
   bool has_own_network = false;                  // see tacit_network
+  bool dense_in_storage = false;                 // see tacit_operation
   bool guard = true;                             // reject non-finite and outsized updates; see UpdateGuard
   bool adaptive_optimizer = false;               // see InnerOptimizer::normalizes_updates
   int threads = 1;                               // for passes over the parameters

@@ -24,6 +24,13 @@ void expect_all_ranks(ScriptRun& run, const std::string& call, const CollectiveM
   run.collectives.expect_all_ranks(call, run.progress.script_step(), sum, limit);
 }
 
+void average_parameters(ScriptRun& run) {
+  if (!run.guarded.transfers_vectors())
+    return run.generation().replica.average_parameters(run.node()->chunks());
+  tacit_operation average = make_operation(TACIT_OPERATION_AVERAGE, TACIT_PARAMETERS, 1);
+  run.guarded.run_operation(average);
+}
+
 struct LoadVote {
   bool is_readable = false;
   bool is_foreign = false;  // the state is another rank's
@@ -139,7 +146,7 @@ void average(ExternalLoop& loop) {
     const Replica::Snapshot own =
         current.own_model ? *current.own_model : current.replica.snapshot(node.spare_buffer());
     try {
-      if (communicates && !run.method.looks_ahead) current.replica.average_parameters(node.chunks());
+      if (communicates && !run.method.looks_ahead) average_parameters(run);
       if (communicates) current.replica.average_statistics();
     } catch (...) {
       current.replica.restore(own);

@@ -10,6 +10,12 @@ void check_script_options(const tcp::JobOptions& options) {
     fail("--min-nodes must be between 1 and --nnodes {}, got {}", options.machines, options.min_machines);
   if (!(options.heartbeat_timeout_s > 0))
     fail("--heartbeat-timeout must be positive, got {}", options.heartbeat_timeout_s);
+  if (options.trusts_network && options.mbit > 0)
+    fail("--mbit cannot limit the traffic of --trusted-network, which bypasses tacit; remove one of them");
+  if (options.trusts_network && options.min_machines > 0)
+    fail(
+        "with --trusted-network, a job cannot continue without a machine; use --max-restarts instead of "
+        "--min-nodes");
   const Method method = make_method(load_script_recipe(options.method), [](const auto&) { return nullptr; });
   if (method.optimizer_state != OptimizerStatePolicy::keep)
     fail("sites do not share their optimizers' state; choose another --method");

@@ -14,6 +14,7 @@ namespace {
 std::vector<ConfigEntry> config_entries(const LoopSettings& settings) {
   std::vector<ConfigEntry> entries = settings.config_entries;
   entries.push_back({"guard", fmt::format("{}", settings.guard)});
+  entries.push_back({"dense_in_storage", fmt::format("{}", settings.dense_in_storage)});
   entries.push_back({"adaptive_optimizer", fmt::format("{}", settings.adaptive_optimizer)});
   entries.push_back({"tensors", fmt::format("{}", settings.layout.tensors.size())});
   for (const TensorInfo& tensor : settings.layout.tensors) {

@@ -117,7 +117,7 @@ void reject_unused_flags(const LaunchFlags& flags) {
   };
   if (flags.is_native)
     reject({"--method", "--steps", "--steps-per-epoch", "--share", "--min-nodes", "--heartbeat-timeout",
-            "--state-location", "--module", "--command"},
+            "--state-location", "--trusted-network", "--module", "--command"},
            "is for a script, not for --no-python");
   if (!flags.is_native)
     reject({"--min-ranks", "--respawn"},
@@ -357,6 +357,11 @@ void add_script_flags(CLI::App& app, LaunchFlags& flags) {
       "Seconds after which a silent machine counts as lost")
       ->check(above_zero())
       ->capture_default_str();
+  app.add_flag(
+         "--trusted-network", options.trusts_network,
+         "In a cluster, send dense rounds and the script's collectives through its own backend, such as "
+         "NCCL, without encryption")
+      ->group("Flags for a script");
   add("--state-location", flags.state_location,
       "Where this machine keeps the state of `auto`: device or host (default: on the device if it fits)")
       ->check(CLI::IsMember({"device", "host"}));

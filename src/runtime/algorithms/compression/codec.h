@@ -10,6 +10,7 @@
 #include <span>
 #include <vector>
 
+#include "algorithms/compression/two_means.h"
 #include "base/archive.h"
 #include "base/key.h"
 #include "base/registry.h"
@@ -79,6 +80,7 @@ struct Codec {
   // value.
   std::function<std::size_t(const Layout&)> message_bytes;
   std::optional<kernels::SparseFormat> sparse_format;  // set for `sparse`; see sparse_codec.h
+  std::optional<codec::TwoMeans> two_means;            // set for `two_means` over the whole model
   // Estimates the fraction of the squared norm that a message preserves for Gaussian input, or 0 if the error
   // can exceed the input. This bounds the consensus step size of gossip.
   std::function<double(const Layout&)> contraction = [](const Layout&) { return 1.0; };

@@ -179,7 +179,10 @@ class AutoState final : public ScheduleState {
     ratio_ = planner().all_reduce_s(sizeof(float)) / link_.step_s;
     update_forecast();
   }
-  void update_forecast() { forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_)}; }
+  void update_forecast() {
+    forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_),
+                 planner().all_reduce_s(sizeof(float)) / link_.step_s};
+  }
 
   PlanLimits limits_;
   const bool is_blocking_;

@@ -104,6 +104,7 @@ struct Reason {
 // What a schedule's plan needs to reach a loss, relative to synchronous training on an infinitely fast link.
 struct Forecast {
   double steps = 1, time = 1;
+  double all_reduce_steps = 0;  // the time of a float32 all-reduce, in steps; 0 if it is unknown
 };
 
 // Every node runs its own copy, and all copies make the same decisions.

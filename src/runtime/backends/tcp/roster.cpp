@@ -47,7 +47,8 @@ std::map<std::string, std::vector<std::string>> JobOptions::flags() const {
           {"--steps-per-epoch", text(steps_per_epoch)},
           {"--share", share},
           {"--min-nodes", text(min_machines)},
-          {"--heartbeat-timeout", text(heartbeat_timeout_s)}};
+          {"--heartbeat-timeout", text(heartbeat_timeout_s)},
+          {"--trusted-network", trusts_network ? text("it") : std::vector<std::string>()}};
 }
 
 void JobOptions::check_agreement(const JobOptions& first,
@@ -106,6 +107,14 @@ void Roster::check() const {
   if (options.min_ranks > size())
     fail("--min-ranks {} exceeds the job's {} ranks", options.min_ranks, size());
   const int per_site = options.ranks_per_site;
+  const auto unequal = std::ranges::adjacent_find(machines, std::not_equal_to(), &Machine::ranks);
+  if (options.trusts_network && per_site == 0 && unequal != machines.end()) {
+    fail(
+        "with --trusted-network, all sites need the same number of ranks, but {} has {} and {} has {}; "
+        "change "
+        "--nproc-per-node, or pass --ranks-per-site",
+        unequal->host, unequal->ranks, std::next(unequal)->host, std::next(unequal)->ranks);
+  }
   if (per_site == 0) return;
   if (size() % per_site != 0)
     fail("--ranks-per-site {} does not divide the job's {} ranks", per_site, size());

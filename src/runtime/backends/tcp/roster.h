@@ -38,10 +38,11 @@ struct JobOptions {
   std::vector<std::string> share = {};
   int min_machines = 0;              // that continue without the others; 0 means all
   double heartbeat_timeout_s = 120;  // the longest outage that a job survives
+  bool trusts_network = false;  // whether the script's backend may connect the machines, without encryption
 
   auto fields() {
     return std::tie(machines, ranks_per_machine, ranks_per_site, max_restarts, min_ranks, mbit, method, steps,
-                    steps_per_epoch, share, min_machines, heartbeat_timeout_s);
+                    steps_per_epoch, share, min_machines, heartbeat_timeout_s, trusts_network);
   }
 
   // Returns each flag that applies to the whole job, with its values.

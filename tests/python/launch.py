@@ -90,7 +90,7 @@ def run_without_tacit(function, ranks, device, **arguments):
 def run_ranks(function, machines, flags=None, **arguments):
     """Start a launcher for each machine. The function must call `run_rank` to join the job."""
     words = [
-        f"--{name.replace('_', '-')}={value}"
+        f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}")
         for name, values in (flags or {}).items()
         for value in (values if isinstance(values, list) else [values])
     ]

@@ -150,9 +150,13 @@ def instrument():
     count_host_bytes("all_reduce")
 
 
-def train(model_name, is_sharded, dtype, period, steps):
-    """Return this rank's parameters, and its counts per step with one micro-batch and with four."""
+def train(**options):
     instrument()
+    return count_steps(**options)
+
+
+def count_steps(model_name, is_sharded, dtype, period, steps):
+    """Return this rank's parameters, and its counts per step with one micro-batch and with four."""
     with torch.device("meta"):
         model = nn.Sequential(*MODELS[model_name]()).to(getattr(torch, dtype))
     if is_sharded:

@@ -19,9 +19,10 @@ REQUIRED = {
         "torch": "_foreach_add_ _foreach_copy_",
         "torch._C": "_distributed_c10d _get_accelerator",
         "torch._C._distributed_c10d": "_create_work_from_future",
+        "torch._C._distributed_c10d:Backend.Options": "_timeout",
         "torch:Tensor": "_version",
         "torch.amp:GradScaler": "_scale _maybe_opt_step found_inf_per_device",
-        "torch.distributed:ProcessGroup": "_get_backend",
+        "torch.distributed:ProcessGroup": "_device_types _get_backend",
         "torch.distributed:Reducer": "prepare_for_backward",
         "torch.distributed.distributed_c10d": (
             "_get_default_group _new_process_group_helper global_ranks_in_group _world pg_map "
@@ -64,7 +65,7 @@ REQUIRED = {
 }
 # Only some releases have these, and tacit uses them if they exist.
 OPTIONAL = (
-    "_allgather_base _composable _device_types _end_coalescing _reduce_scatter_base "
+    "_allgather_base _composable _end_coalescing _reduce_scatter_base "
     "_set_group_name _set_pg_timeout _start_coalescing"
 )
 

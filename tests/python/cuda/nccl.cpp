@@ -12,7 +12,9 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <set>
 #include <utility>
+#include <vector>
 
 #include "stand_in.h"
 
@@ -39,7 +41,15 @@ struct Slot {
   std::array<char, max_bytes> input;
 };
 
+// Carries the messages from one rank to another, a piece at a time.
+struct Pipe {
+  std::atomic<bool> is_full;
+  size_t message_bytes;
+  std::array<char, 1 << 20> piece;
+};
+
 struct SharedMemory {
+  std::array<std::array<Pipe, max_ranks>, max_ranks> pipes;  // by sender, then by receiver
   std::atomic<long> arrivals;
   std::array<Slot, max_ranks> slots;
 };
@@ -61,8 +71,9 @@ namespace {
   std::abort();
 }
 
+constexpr double timeout_s = 280;
+
 void barrier(ncclComm_t group) {
-  constexpr double timeout_s = 280;
   group->awaited_arrivals += group->size;
   ++group->shared->arrivals;
   for (const double begin_s = now_s(); group->shared->arrivals < group->awaited_arrivals; usleep(500)) {
@@ -93,6 +104,60 @@ bool share(ncclComm_t group, const Call& call, const void* input, cudaStream_t s
     if (group->slot(rank).call != call) fail("the ranks' calls differ");
   }
   return true;
+}
+
+// A send or a receive. As with NCCL, a send does not complete without its receive.
+struct Transfer {
+  Pipe* pipe;
+  bool is_send;
+  char* data;
+  size_t bytes;
+  size_t done = 0;
+
+  // Moves a piece if it can. Returns whether the transfer is complete.
+  bool advance() {
+    if (pipe->is_full == is_send) return false;
+    if (done == bytes) return true;
+    const size_t size = std::min(bytes - done, pipe->piece.size());
+    if (is_send) {
+      pipe->message_bytes = bytes;
+      std::memcpy(pipe->piece.data(), data + done, size);
+    } else {
+      if (pipe->message_bytes != bytes) fail("a send and its receive have different sizes");
+      std::memcpy(data + done, pipe->piece.data(), size);
+    }
+    done += size;
+    pipe->is_full = is_send;
+    return !is_send && done == bytes;
+  }
+};
+
+thread_local int batch_depth = 0;
+thread_local std::vector<Transfer> batch;
+
+// Runs the transfers of a batch together, and those of one pipe in order.
+void complete_batch() {
+  if (batch_depth > 0 || batch.empty()) return;
+  count(launches);
+  if (stand_in_moves_data == 0) batch.clear();
+  for (const double begin_s = now_s(); !batch.empty(); usleep(100)) {
+    if (now_s() > begin_s + timeout_s) fail("sends and receives have deadlocked");
+    std::set<Pipe*> busy;
+    for (auto transfer = batch.begin(); transfer != batch.end();) {
+      const bool is_complete = busy.insert(transfer->pipe).second && transfer->advance();
+      transfer = is_complete ? batch.erase(transfer) : std::next(transfer);
+    }
+  }
+}
+
+ncclResult_t post(ncclComm_t group, const Transfer& transfer, cudaStream_t stream) {
+  if (transfer.bytes == 0) return ncclSuccess;
+  if (location_of(transfer.data) != group->device || device_of(stream) != group->device)
+    fail("a buffer or a stream is on another device");
+  if (transfer.is_send) count(nccl_bytes, static_cast<long>(transfer.bytes));
+  batch.push_back(transfer);
+  complete_batch();
+  return ncclSuccess;
 }
 
 class Bfloat16 {
@@ -251,11 +316,24 @@ ncclResult_t ncclReduceScatter(const void* input, void* output, size_t size, ncc
     reduce(group, output, size * group->rank, size, type, operation);
   return ncclSuccess;
 }
-ncclResult_t ncclSend(const void*, size_t, ncclDataType_t, int, ncclComm_t, cudaStream_t) {
-  fail("ncclSend is not emulated");
+ncclResult_t ncclGroupStart() {
+  ++batch_depth;
+  return ncclSuccess;
 }
-ncclResult_t ncclRecv(void*, size_t, ncclDataType_t, int, ncclComm_t, cudaStream_t) {
-  fail("ncclRecv is not emulated");
+ncclResult_t ncclGroupEnd() {
+  --batch_depth;
+  complete_batch();
+  return ncclSuccess;
+}
+ncclResult_t ncclSend(const void* input, size_t size, ncclDataType_t type, int peer, ncclComm_t group,
+                      cudaStream_t stream) {
+  char* const data = static_cast<char*>(const_cast<void*>(input));
+  return post(group, {&group->shared->pipes[group->rank][peer], true, data, size * size_of(type)}, stream);
+}
+ncclResult_t ncclRecv(void* output, size_t size, ncclDataType_t type, int peer, ncclComm_t group,
+                      cudaStream_t stream) {
+  char* const data = static_cast<char*>(output);
+  return post(group, {&group->shared->pipes[peer][group->rank], false, data, size * size_of(type)}, stream);
 }
 }
 

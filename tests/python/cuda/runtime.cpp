@@ -31,7 +31,7 @@ struct CUevent_st {
 
 namespace {
 
-constexpr int device_count = 8;
+constexpr int device_count = 16;
 constexpr int version = CUDART_VERSION;
 constexpr int multiprocessors = 108;
 constexpr int shared_memory_bytes = 166912;

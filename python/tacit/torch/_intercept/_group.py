@@ -74,10 +74,8 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         self.timeout_s: float = options.timeout.total_seconds()
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Any:
-        if (site := _hook.site) is not None:
-            return self._reduce_within(site, tensors, opts)
-        if self._has_gradients(tensors, opts):
-            return self._reduce_within(self._training.ranks.device_group, tensors, opts)
+        if (work := reduce_gradients(self._training, self.size(), tensors, opts)) is not None:
+            return work
         return _finish(tensors, self._reduce("all_reduce", tensors, opts))
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Any:
@@ -233,31 +231,11 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         return Address(self._ranks[peer], f"{self._id} {tag}")
 
     def _note_message(self, operation: str, tensors: list[Tensor]) -> None:
-        if _hook.site is not None:
-            _refuse_hook(operation)
+        check_outside_of_hook(operation)
         self._usage.note_distribution(operation, tensors[0])
         self._usage.count(
             f"{operation} of {tensors[0].numel()} {tensors[0].dtype}", size_of(tensors)
         )
-
-    def _has_gradients(self, tensors: list[Tensor], opts: Any) -> bool:
-        """Return whether the script sums a wrapped model's gradients over all ranks."""
-        is_sum = _reduction_of(opts) in ("SUM", "AVG") and tensors[0].is_floating_point()
-        is_global = self.size() == self._collectives.network.size
-        is_main = threading.current_thread() is threading.main_thread()
-        return (
-            is_sum and is_global and is_main and all(map(self._training.before_all_reduce, tensors))
-        )
-
-    def _reduce_within(self, site: Any, tensors: list[Tensor], opts: Any) -> Any:
-        """Return the result that all ranks would have if the other sites were like this one."""
-        name = _reduction_of(opts)
-        for tensor in tensors:
-            if name not in ("SUM", "AVG") or not tensor.is_floating_point():
-                _refuse_hook(f"all_reduce ({name}) of {tensor.dtype}")
-            dist.all_reduce(tensor, group=site)
-            tensor.mul_((self.size() if name == "SUM" else 1) / site.size())
-        return _finish(tensors, None)
 
     def _root(self, opts: Any) -> list[int]:
         return [self._ranks[opts.rootRank]]
@@ -295,8 +273,7 @@ class CrossSiteBackend(_Base):  # type: ignore[misc]
         """
         if compared:
             operation += f" of {sum(one.numel() for one in compared)} {compared[0].dtype}"
-        if _hook.site is not None:
-            _refuse_hook(operation)
+        check_outside_of_hook(operation)
         if self._usage.is_distributing:
             required = self._ranks
         self._usage.count(operation, size + size_of(compared or own))
@@ -380,6 +357,34 @@ def within_site(group: Any) -> Iterator[None]:
         yield
     finally:
         _hook.site = None
+
+
+def check_outside_of_hook(operation: str) -> None:
+    if _hook.site is not None:
+        _refuse_hook(operation)
+
+
+def reduce_gradients(training: Training, size: int, tensors: list[Tensor], opts: Any) -> Any:
+    """Keep an all-reduce among `size` ranks within the site if it has gradients. Return its `Work`.
+
+    The result is the one that all ranks would have if the other sites were like this one. Return
+    None for any other all-reduce.
+    """
+    name = _reduction_of(opts)
+    is_sum = name in ("SUM", "AVG") and all(map(torch.is_floating_point, tensors))
+    site = _hook.site
+    if site is None:
+        is_global = size == training.collectives.network.size
+        is_main = threading.current_thread() is threading.main_thread()
+        if not (is_sum and is_global and is_main and all(map(training.before_all_reduce, tensors))):
+            return None
+        site = training.ranks.device_group
+    elif not is_sum:
+        _refuse_hook(f"all_reduce ({name}) of {tensors[0].dtype}")
+    for tensor in tensors:
+        dist.all_reduce(tensor, group=site)
+        tensor.mul_((size if name == "SUM" else 1) / site.size())
+    return _finish(tensors, None)
 
 
 def has_created(work: Any) -> bool:

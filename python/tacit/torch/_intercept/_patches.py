@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves
 from ..._errors import ConfigError
 from ..._startup import sitecustomize as children
 from .._replica._masters import optimized_parameters, without_gradients
-from . import _fsdp, _group, _zero
+from . import _direct, _fsdp, _group, _zero
 from ._training import Training
 from ._wrapping import Function, uncompiled, wraps
 
@@ -44,6 +44,8 @@ def install(training: Training) -> None:
     """Intercept PyTorch for the rest of the process."""
     Training.current = training
     _route_process_groups(training)
+    if training.collectives.network.is_direct:
+        _direct.observe_collectives(training)
     _repeat_object_gathers(training)
     _confine_ddp(training)
     _follow_timeouts(training)
@@ -137,7 +139,10 @@ def observe_skipped_steps(observer: StepObserver) -> None:
 
 
 def _route_process_groups(training: Training) -> None:
-    """Give a group that spans sites tacit's backend, under the name of the requested one."""
+    """Give a group that spans sites tacit's backend, under the name of the requested one.
+
+    With direct connections, it keeps the requested backend.
+    """
     network = training.collectives.network
     create = functools.partial(_group.create_backend, training)
     dist.Backend.register_backend(_group.NAME, create, extended_api=True, devices=["cpu"])
@@ -171,6 +176,13 @@ def _route_process_groups(training: Training) -> None:
             device = arguments["device_id"] = None  # as for tacit's Gloo groups, beside an XPU
         if network.rank not in ranks or not network.spans_sites(ranks):
             return original(**arguments)
+        if network.is_direct:
+            uses_nccl = "cuda:nccl" in str(requested) and torch.cuda.is_available()
+            if uses_nccl and not arguments["global_ranks_in_group"]:
+                _direct.check_gpus(training.collectives, device)
+            group, store = original(**arguments)
+            training.spanning_groups.add(group)
+            return group, store
         if ranks != sorted(ranks):
             raise ConfigError("the ranks of a process group that spans sites must be sorted")
         types = dict.fromkeys(["cpu", *requested.get_device_backend_map()])
@@ -273,7 +285,7 @@ def _confine_ddp(training: Training) -> None:
         if dist.get_world_size(group) != dist.get_world_size():
             raise ConfigError("DistributedDataParallel must span all ranks, or stay within a site")
         training.group = group
-        training.collectives.timeout_s = _backend_of(group).timeout_s
+        training.collectives.timeout_s = _backend_of(group).options._timeout.total_seconds()
         original(**arguments | {"process_group": None, "device_mesh": None})
         training.add_wrapper(wrapper)
         if getattr(wrapper, "_use_python_reducer", False):
@@ -332,7 +344,10 @@ def _follow_timeouts(training: Training) -> None:
         if not _is_cross_site(training, group or world):
             original(timeout, group)
             return
-        _backend_of(group).set_timeout(timeout)
+        if training.collectives.network.is_direct:
+            original(timeout, group)
+        else:
+            _backend_of(group).set_timeout(timeout)
         if (group or world) is (training.group or world):
             training.collectives.timeout_s = timeout.total_seconds()
             within_s = training.collectives.survivors.timeout_within_site(timeout.total_seconds())
@@ -461,10 +476,10 @@ def _show_shared_model(training: Training) -> None:
         wraps(Optimizer, name)(access_state)
 
 
-def _backend_of(group: Any) -> _group.CrossSiteBackend:
+def _backend_of(group: Any) -> Any:
     """Return the backend of a group that spans sites. None is the default group."""
     spanning: Any = group or dist.group.WORLD
-    return cast(_group.CrossSiteBackend, spanning._get_backend(torch.device("cpu")))
+    return spanning._get_backend(spanning._device_types[0])
 
 
 def _is_cross_site(training: Training, group: object) -> bool:

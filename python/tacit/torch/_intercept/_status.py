@@ -7,16 +7,22 @@ import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from ..._errors import Error, display
+from ..._errors import Error, display, inform
 from ..._ffi._job import MachineStatus
+from ..._ffi._native import MethodFlag
+from ..._session import method_flags
 from .._job._channel import Channel, wait_for_bytes
 from .._job._collectives import Collectives, script_location
+from .._job._settings import Settings
 
 FIRST_LINE_S = 60.0
 INTERVAL_S = 300.0
 _SAMPLE_S = 1
 _MIRROR_SHARE = 0.5  # TCP gives a machine's download as much as the rounds to that machine
 _NOTICEABLE = 1.05  # the ratio of two sites' times for computation
+_FAST_MBIT = 500  # while a site waits for rounds; a slower link leaves time to copy and encrypt
+_LONG_WAITS = 0.2  # of the time
+_MIN_JUDGED_STEPS = 16
 
 
 class Pace(NamedTuple):
@@ -79,6 +85,12 @@ def describe_waits(own: Pace, others: Mapping[str, Pace]) -> str:
     )
 
 
+def is_limited_by_copies(pace: Pace, sent_bytes: float) -> bool:
+    """Return whether long waits for rounds are due to tacit's own transport, and not the link."""
+    waits_long = pace.steps >= _MIN_JUDGED_STEPS and pace.rounds_s > _LONG_WAITS * pace.time_s
+    return waits_long and 8e-6 * sent_bytes > _FAST_MBIT * pace.rounds_s
+
+
 class Status:
     """Only the first rank of a site has one. Its constructor is collective among those.
 
@@ -99,9 +111,12 @@ class Status:
             for ranks in network.sites
             if ranks[0] != network.rank
         }
+        # The launcher counts a machine's bytes, unless they bypass it.
+        self._counts_machine = len(network.machines) > 1 and not network.is_direct
         self._origin = Pace()
         self._resumed_steps = 0
         self._has_sent_checkpoint = False
+        self._may_suggest_trust = network.rank == 0 and _could_be_direct(network.settings)
         self._pace = Pace()  # after the latest step
         self._samples: tuple[_Sample, _Sample] | None = None  # the first and the latest
         self._is_closed = threading.Event()
@@ -122,6 +137,7 @@ class Status:
         if is_due or step.bit_count() == 1:
             self._take_sample()
             self._report_step()
+            self._suggest_trust()
 
     def close(self) -> None:
         """Print the summary. Does not wait for another rank."""
@@ -148,6 +164,18 @@ class Status:
         if status.must_restart:
             network.restart()
 
+    def _suggest_trust(self) -> None:
+        assert self._samples is not None
+        first, latest = self._samples
+        sent = latest.traffic.bytes - first.traffic.bytes
+        if self._may_suggest_trust and is_limited_by_copies(latest.pace, sent):
+            self._may_suggest_trust = False
+            inform(
+                f"rounds take {latest.pace.rounds_s / latest.pace.time_s:.0%} of the time on a "
+                "fast link, where copying and encrypting limit their speed. If all machines are "
+                "in one cluster, --trusted-network sends them through the script's own backend"
+            )
+
     def _summarize(self) -> str:
         assert self._samples is not None
         steps = self._origin.steps + self._samples[1].pace.steps
@@ -171,7 +199,7 @@ class Status:
                 channel.pump()
         traffic = self._read_traffic()
         machine = network.job.status()
-        if len(network.machines) > 1:
+        if self._counts_machine:
             traffic = traffic._replace(bytes=machine.sent_bytes)
         sample = _Sample(self._pace, others, traffic, machine, time.monotonic())
         self._samples = self._samples[0] if self._samples else sample, sample
@@ -213,9 +241,9 @@ class Status:
         }
         sent = end.traffic.bytes - begin.traffic.bytes
         # A ring all-reduce is the least that DDP could send.
-        peers = len(network.machines) if len(network.machines) > 1 else len(network.sites)
+        peers = len(network.machines if self._counts_machine else network.sites)
         ddp = 2 * (peers - 1) / peers * end.traffic.gradient_bytes * pace.steps
-        sender = "This machine" if len(network.machines) > 1 else "This site"
+        sender = "This machine" if self._counts_machine else "This site"
         share = f", {100 * sent / ddp:.3g}% of DDP's traffic" if ddp else ""
         if share and self._has_sent_checkpoint:
             share += ", including any checkpoints"
@@ -235,3 +263,9 @@ class Status:
             ". The mirror has no checkpoint yet: a save counts once training has continued, and "
             "its files have not changed for two seconds"
         )
+
+
+def _could_be_direct(settings: Settings) -> bool:
+    """Return whether the job would accept --trusted-network, and would then run differently."""
+    is_dense = MethodFlag.DENSE in method_flags(settings.method, settings.steps_per_epoch)
+    return is_dense and not (settings.trusted_network or settings.mbit or settings.min_nodes)

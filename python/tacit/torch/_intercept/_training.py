@@ -53,6 +53,7 @@ class Training:
         checks: Those before an optimizer's first update.
         skips: The steps that the script has skipped on this site alone.
         group: The process group that the script has last passed to DDP, or None for the default.
+        spanning_groups: The script's process groups that span sites with its own backend.
         has_begun: Whether the script has called `init_process_group`.
         sharding_note: Explains that sharding has been confined to the sites, if it has.
     """
@@ -66,6 +67,7 @@ class Training:
         self.checks = StartChecks(collectives)
         self.skips = Skips(collectives)
         self.group: Any = None
+        self.spanning_groups: weakref.WeakSet[Any] = weakref.WeakSet()
         self.has_begun = False
         self.sharding_note = ""
         self._ranks: weakref.WeakKeyDictionary[Any, Ranks] = weakref.WeakKeyDictionary()
@@ -97,13 +99,17 @@ class Training:
         world = dist.distributed_c10d._get_default_group()
         if world not in self._ranks:
             timeout_s = self.collectives.survivors.timeout_within_site(self.collectives.timeout_s)
-            self._ranks[world] = Ranks(self.collectives.network.sites, timeout_s)
+            network = self.collectives.network
+            self._ranks[world] = Ranks(network.sites, timeout_s, network.is_direct)
+            if network.is_direct:
+                self.spanning_groups.discard(self._ranks[world].counterparts)
         return self._ranks[world]
 
     def site_groups(self) -> list[Any]:
         """Return the process groups of `ranks`, if they exist yet."""
         ranks = self._ranks.get(dist.distributed_c10d._get_default_group())
-        return list(filter(None, (ranks.group, ranks.device_group))) if ranks else []
+        groups = (ranks.group, ranks.device_group, ranks.counterparts) if ranks else ()
+        return list(filter(None, groups))
 
     def add_wrapper(self, wrapper: Any) -> None:
         """Complete the initial broadcast of a DistributedDataParallel that spans only its site."""

@@ -194,10 +194,14 @@ class Collectives:
             [(call, result)] = self._exchange(context, own, [head], [head])
         if self._recording.generations is not None:
             self._recording.generations.add(call.generation)
+        self.count_call(time.monotonic() - begin_s)
+        return result
+
+    def count_call(self, waited_s: float = 0) -> None:
+        """Note a collective between sites, which may have used the script's own backend."""
         if _is_main_thread():
             self.calls += 1
-            self.waits.collectives_s += time.monotonic() - begin_s
-        return result
+            self.waits.collectives_s += waited_s
 
     @contextlib.contextmanager
     def recording_generations(self) -> Iterator[set[int]]:

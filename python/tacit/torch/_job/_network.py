@@ -8,6 +8,8 @@ from typing import NoReturn
 
 from ..._errors import PeerLostError
 from ..._ffi._job import Job
+from ..._ffi._native import MethodFlag
+from ..._session import method_flags
 from ._settings import Settings
 from ._store import LOOPBACK, serve_store
 
@@ -23,6 +25,8 @@ class Network:
         rank: This process's global rank.
         size: The number of ranks.
         settings: The job's settings.
+        is_direct: Whether the script's own backend connects the sites, for a dense method on a
+            trusted network. If that method is DDP's, all ranks are one site.
         state_location: This machine's value of --state-location, if any.
         machines: The ranks of each machine.
         sites: The ranks of each site.
@@ -43,6 +47,10 @@ class Network:
         self.rank: int = description["rank"]
         self.size = len(self._ranks)
         self.settings = Settings(*(description[name] for name in Settings._fields))
+        method = method_flags(self.settings.method, self.settings.steps_per_epoch)
+        self.is_direct = self.settings.trusted_network and MethodFlag.DENSE in method
+        if self.is_direct and MethodFlag.EQUAL_WEIGHTS in method:
+            self._ranks = [rank | {"site": 0} for rank in self._ranks]
         self.machines = self._group_by("machine")
         self.sites = self._group_by("site")
         self.site = self.site_of(self.rank)
@@ -73,7 +81,8 @@ class Network:
             "TORCHELASTIC_RESTART_COUNT": self.restarts,
             "TACIT_SITES": len(self.sites),
         }
-        if set(self.sites[self.site]) <= set(machine):
+        connected = range(self.size) if self.is_direct else self.sites[self.site]
+        if set(connected) <= set(machine):
             variables |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
         return {name: str(value) for name, value in variables.items()}
 

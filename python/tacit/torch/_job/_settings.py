@@ -12,6 +12,8 @@ class Settings(NamedTuple):
     steps_per_epoch: int
     share: list[str]
     min_nodes: int  # 0 unless the job continues without lost machines
+    mbit: float  # 0 unless the link is emulated
+    trusted_network: bool
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -50,12 +52,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=["device", "host"],
         help="where this machine keeps the state of `auto` (default: on the device if it fits)",
     )
+    add(
+        "--trusted-network",
+        action="store_const",
+        const=True,
+        help="in a cluster, send dense rounds and the script's collectives through its own "
+        "backend, such as NCCL, without encryption",
+    )
     add("--log-dir", help="write the run log of each of this machine's sites to LOG_DIR/site.N")
     add("--mbit", type=float, help="limit each site's bandwidth, in Mbit/s")
 
 
 def given_options(arguments: argparse.Namespace) -> dict[str, object]:
     """Return those of the flags that are on the command line, for `tacit_job_open`."""
-    names = *Settings._fields, "ranks_per_site", "heartbeat_timeout", "mbit"
+    names = *Settings._fields, "ranks_per_site", "heartbeat_timeout"
     values = {name: getattr(arguments, name) for name in names}
     return {name: value for name, value in values.items() if value is not None}

@@ -31,6 +31,14 @@ from ._script import Script
 
 NEWEST_TESTED_TORCH = 2, 16
 _CHILD_WORK_S = 0.5  # less than an import of PyTorch
+_DIRECT = (
+    "with --trusted-network, the script's own backend connects the machines. Its traffic is not "
+    "encrypted, and a failed rank ends or restarts the job"
+)
+_NOT_DIRECT = (
+    "--trusted-network has no effect on this method, because it compresses or delays its rounds, "
+    "or keeps copies of the model. The traffic stays encrypted"
+)
 
 
 def main() -> None:
@@ -177,8 +185,13 @@ def _train(
 def _introduce(network: Network) -> None:
     if not network.is_first_of_site:
         return
+    if network.rank == 0 and network.settings.trusted_network:
+        inform(_DIRECT if network.is_direct else _NOT_DIRECT)
     if len(network.sites) == 1:
-        inform("this is an ordinary DDP job; for several sites, pass --nnodes or --ranks-per-site")
+        remedy = (
+            "" if network.is_direct else "; for several sites, pass --nnodes or --ranks-per-site"
+        )
+        inform(f"this is an ordinary DDP job{remedy}")
         if network.settings.share and len(network.machines) > 1:
             warn("in a job with one site, --share copies files before a start, but has no mirror")
         return

@@ -37,10 +37,7 @@ class _Shard:
         self.shape = tensor.shape
         self.block = _shards.block_of(tensor)
         self.is_distributed = hasattr(tensor, "device_mesh")
-        self.is_first_copy = not self.is_distributed or all(  # of the ranks with this block
-            placement.is_shard() or index == 0
-            for placement, index in zip(tensor.placements, tensor.device_mesh.get_coordinate())
-        )
+        self.is_first_copy = _shards.is_first_copy(tensor)
 
     @property
     def is_plain(self) -> bool:

@@ -38,14 +38,17 @@ class Ranks:
     Args:
         sites: Divides the default group, whose ranks must all call the constructor.
         timeout_s: That of the new groups.
+        is_direct: Whether the script's backend may connect the sites, which then have equal sizes.
 
     Attributes:
         members: The global ranks of this rank's site.
         group: Their process group for host memory, unless all sites have one rank.
         device_group: Their process group with the script's backend.
+        counterparts: With `is_direct`, the group of the ranks that have this one's place in their
+            sites.
     """
 
-    def __init__(self, sites: list[list[int]], timeout_s: float) -> None:
+    def __init__(self, sites: list[list[int]], timeout_s: float, is_direct: bool = False) -> None:
         timeout = datetime.timedelta(seconds=timeout_s)
         self.members = next(members for members in sites if dist.get_rank() in members)
         self.rank = self.members.index(dist.get_rank())
@@ -55,6 +58,10 @@ class Ranks:
         if dist.get_world_size() > len(sites):
             self.group, _ = dist.new_subgroups_by_enumeration(sites, timeout, backend="gloo")
         self.device_group: Any = dist.new_subgroups_by_enumeration(sites, timeout)[0]
+        self.counterparts: Any = None
+        if is_direct:
+            places = list(map(list, zip(*sites)))
+            self.counterparts, _ = dist.new_subgroups_by_enumeration(places, timeout)
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all ranks."""

@@ -156,10 +156,9 @@ def find_unused(means: Sequence[torch.Tensor]) -> list[bool]:
 
     The first elements rule out most, in one transfer from the device.
     """
-    firsts = torch.stack(
-        [mean[(slice(1),) * mean.dim()].any().to(means[0].device) for mean in means]
-    ).tolist()
+    corners = [mean[(slice(1),) * mean.dim()].reshape(-1).to(means[0].device) for mean in means]
+    firsts = torch.cat(corners).cpu().split_with_sizes(list(map(len, corners)))
     return [
-        not (first or mean.any()) and bool(mean.signbit().all())
+        not (first.any() or mean.any()) and bool(mean.signbit().all())
         for first, mean in zip(firsts, means)
     ]

@@ -39,6 +39,13 @@ def block_of(tensor: Any) -> tuple[range, ...]:
     return tuple(block)
 
 
+def is_first_copy(tensor: Any) -> bool:
+    """Return whether this rank is the first that holds its block of a tensor."""
+    placements = getattr(tensor, "placements", ())
+    coordinates = tensor.device_mesh.get_coordinate() if placements else ()
+    return all(placement.is_shard() or not k for placement, k in zip(placements, coordinates))
+
+
 def reshard(model: torch.nn.Module) -> None:
     """Discard the stale parameters that FSDP keeps gathered after a forward pass."""
     for module in model.modules():

@@ -11,6 +11,7 @@ import torch
 from ..._errors import Error, PeerLostError, TimeoutError, warn
 from ..._ffi._native import MethodFlag, StepFlag
 from ..._session import Session
+from .._dense._operations import Operations
 from .._device._kernels import MAX_THREADS
 from .._device._stopwatch import Stopwatch
 from .._job._collectives import Collectives
@@ -91,7 +92,11 @@ class Driver:
             self.lookahead = Lookahead(
                 replica, ranks, loads, len(network.sites), network.state_location
             )
-        self.model = SiteModel(replica, ranks, self.lookahead)
+        operations = Operations(replica, ranks, collectives)
+        self._is_direct = collectives.network.is_direct and MethodFlag.DENSE in method
+        if self._is_direct:
+            operations.connect()
+        self.model = SiteModel(replica, ranks, self.lookahead, operations)
         self._stopwatch = Stopwatch(self.model.device)
         self._loss = math.nan
         self._is_updating = False  # the session awaits the optimizer's step
@@ -193,7 +198,7 @@ class Driver:
     def _start(self) -> None:
         network = self._collectives.network
         self.session._set_job(network.job, [ranks[0] for ranks in network.sites])
-        self.model.attach(self.session)
+        self.model.attach(self.session, self._is_direct)
         self.session._start_polling(self._on_wait)
 
     def _begin_step(self, is_valid: bool) -> StepFlag | None:

@@ -11,9 +11,12 @@ import torch
 
 from ..._errors import ConfigError
 from ..._ffi import _arrays, _callbacks
-from ..._ffi._callbacks import Buffer, Pass, Range
+from ..._ffi._callbacks import Buffer, Operation, Pass, Range
 from ..._ffi._native import Role
 from ..._session import Session
+from .._dense import _operations
+from .._dense._buckets import dense_strides
+from .._dense._operations import Operations
 from .._device import _staging, _streams
 from .._device._stopwatch import Stopwatch
 from .._replica import _shards
@@ -58,11 +61,15 @@ class SiteModel:
         ranks: Those of the site.
         lookahead: If the method has a shared model. The session then accesses that instead of
             the weights.
+        operations: Those of dense rounds.
     """
 
-    def __init__(self, replica: Replica, ranks: Ranks, lookahead: Lookahead | None) -> None:
+    def __init__(
+        self, replica: Replica, ranks: Ranks, lookahead: Lookahead | None, operations: Operations
+    ) -> None:
         self.device = _shards.local(next(iter(replica.weights().values()))).device
         self.lookahead = lookahead
+        self.operations = operations
         self._replica = replica
         self._ranks = ranks
         self._leader = Leader(ranks)
@@ -112,8 +119,11 @@ class SiteModel:
 
     # The following methods are for the first rank, within `serve`.
 
-    def attach(self, session: Session) -> None:
-        """Bind the tensors to a session that has not started."""
+    def attach(self, session: Session, is_direct: bool) -> None:
+        """Bind the tensors to a session that has not started.
+
+        With `is_direct`, the operations transfer them.
+        """
         self._session = session
         storage = _Storage(self) if self.lookahead is None else _PassStorage(self)
         if self.lookahead:
@@ -121,6 +131,12 @@ class SiteModel:
             cuts = "\n".join(str(span.start) for span in layout.spans[1:])
             orders = zlib.crc32(repr(layout.orders).encode())
             session._set({"segments": cuts, "require.memory format of the parameters": orders})
+        elif is_direct:
+            shards = map(_shards.local, self._replica.parameters.values())
+            strides = zlib.crc32(repr(list(map(dense_strides, shards))).encode())
+            session._set(
+                {"dense_in_storage": 1, "require.memory format of the parameters": strides}
+            )
         session._set_storage(_callbacks.Storage(storage))
         self._declare_weights()
         _declare(session, Role.GRADIENTS, self._replica.parameters)
@@ -174,6 +190,9 @@ class SiteModel:
         assert self.lookahead is not None
         self.lookahead.passes.run(request, source)
 
+    def _run_operation(self, request: _operations.Request, source: Operation | None = None) -> None:
+        self.operations.run(request, source)
+
     def _checksum(self, span: range) -> int:
         assert self.lookahead is not None
         return self.lookahead.state.checksum(span)
@@ -206,6 +225,10 @@ class _Storage:
 
     def synchronize(self) -> None:
         _streams.synchronize(self._model.device)
+
+    def run_operation(self, pointer: Pointer[Operation]) -> None:
+        request = _operations.Request.of(pointer[0])
+        self._model.call(SiteModel._run_operation, request, source=pointer[0])
 
     def _copy(self, method: Callable[..., None], place: Range, buffer: Buffer) -> None:
         span = range(place.first, place.first + buffer.size)

@@ -24,6 +24,7 @@ UNSEEN_BACKWARD = (
     "an optimizer has taken a step with gradients from a backward pass that tacit has not seen, so "
     "it cannot synchronize the sites. Compute them with backward(), outside of CUDA graphs"
 )
+_BACKWARD_FRACTION = 2 / 3  # of a step, in which DDP hides its all-reduce
 _MAX_LAG = 0.5  # of the distance that the shared model has covered
 _MIN_JUDGED_STEPS = 20  # a shorter run is a test, or a fraction of a longer one
 _SAME_DIRECTION = 0.7  # a cosine; optimizers may change the gradients in place
@@ -263,19 +264,22 @@ class Part:
         plan = self._driver.session.stats().get("plan", {})
         period = plan.get("period") or self.progress()["period"]
         interval = "in every step" if period <= 1 else f"every {period:,.0f} steps"
+        keeps_up = 0 < (plan.get("all_reduce_steps") or 0) < _BACKWARD_FRACTION
+        note = ", although plain DDP would keep up on this link" if keeps_up else ""
         if plan.get("bits"):
-            return f"{name} sends {plan['bits']:.2g} bits per parameter {interval}"
+            return f"{name} sends {plan['bits']:.2g} bits per parameter {interval}{note}"
         if plan or (
             MethodFlag.EQUAL_WEIGHTS in self.method and MethodFlag.GRADIENTS in self.method
         ):
-            return f"{name} averages gradients in every step"
+            return f"{name} averages gradients in every step{note}"
         return (
             f"{name} averages the sites {interval}" if period else f"{name} has no global average"
         )
 
     def progress(self) -> dict[str, float]:
         """On the first rank of a site, return the session's counters."""
-        return self._driver.session.progress()
+        counters = self._driver.session.progress()
+        return counters | {"bytes": counters["bytes"] + self._driver.model.operations.sent_bytes}
 
     def close(self) -> None:
         """Disconnect. Any rank may call this alone."""

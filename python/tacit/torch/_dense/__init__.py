@@ -1,0 +1,1 @@
+"""Runs dense rounds on the training device, through torch.distributed."""

@@ -1,0 +1,140 @@
+"""Groups a rank's tensors into vectors that are large enough for one transfer."""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from .._replica import _shards
+
+# In elements.
+_HOST_SIZE = 1 << 19  # amortizes a call of Gloo
+_DEVICE_SIZE = 1 << 23  # amortizes a kernel launch
+_CACHED_SIZE = 1 << 16  # leaves room for temporaries in a CPU's cache
+
+
+class _Kind(NamedTuple):
+    """What the tensors of one bucket have in common."""
+
+    device: torch.device
+    dtype: torch.dtype
+    is_replicated: bool  # on all ranks of the site
+    is_first_copy: bool  # among the ranks that hold the same shard
+
+
+class _Slot(NamedTuple):
+    """The place of a tensor in a bucket's vector."""
+
+    tensor: int  # its index
+    shape: torch.Size
+    strides: tuple[int, ...]
+    offset: int
+
+
+class Bucket:
+    """Some of a rank's tensors as one vector. Counterparts on other sites have the same buckets.
+
+    The vector has at least 32 bits, whatever the tensors have, because the sites' optimizers may
+    create their master weights in different steps.
+
+    Args:
+        kind: That of the tensors.
+        shards: This rank's parts of the parameters, by their indices.
+        site_size: The number of ranks in the site.
+
+    Attributes:
+        parts: The number of ranks that each transfer a part of the vector.
+        is_counted: Whether this rank's part enters a sum over the model. Another rank may hold the
+            same shard.
+    """
+
+    def __init__(self, kind: _Kind, shards: dict[int, torch.Tensor], site_size: int) -> None:
+        self.parts = site_size if kind.is_replicated else 1
+        self.is_counted = kind.is_first_copy
+        self._dtype = torch.promote_types(kind.dtype, torch.float32)
+        *offsets, self._used = itertools.accumulate(map(torch.numel, shards.values()), initial=0)
+        self._size = self._used + -self._used % self.parts
+        self._slots = [
+            _Slot(index, shard.shape, dense_strides(shard), offset)
+            for (index, shard), offset in zip(shards.items(), offsets)
+        ]
+
+    def read(
+        self, tensors: Sequence[torch.Tensor], device: torch.device | None = None
+    ) -> torch.Tensor:
+        """Return the vector, on the tensors' device by default. It may be an alias of a tensor."""
+        own = [tensors[slot.tensor] for slot in self._slots]
+        device = device or own[0].device
+        if self._fills_vector(own[0], device):
+            return own[0].as_strided((self._size,), (1,))
+        vector = torch.empty(self._size, dtype=self._dtype, device=device)
+        if self._used < self._size:
+            vector[self._used :] = 0
+        torch._foreach_copy_(self._views_of(vector), own)
+        return vector
+
+    def write(self, vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+        """Store a vector that `read` has returned."""
+        own = [tensors[slot.tensor] for slot in self._slots]
+        if not self._fills_vector(own[0], vector.device):
+            torch._foreach_copy_(own, self._views_of(vector))
+
+    def part_of(self, vector: torch.Tensor, rank: int) -> torch.Tensor:
+        """Return the part that a rank of the site transfers."""
+        return vector.view(self.parts, -1)[rank % self.parts]
+
+    def _fills_vector(self, tensor: torch.Tensor, device: torch.device) -> bool:
+        layout = type(tensor), tensor.device, tensor.dtype, tensor.numel(), tensor.stride()
+        return layout == (torch.Tensor, device, self._dtype, self._size, self._slots[0].strides)
+
+    def _views_of(self, vector: torch.Tensor) -> list[torch.Tensor]:
+        return [vector.as_strided(slot.shape, slot.strides, slot.offset) for slot in self._slots]
+
+
+def make_buckets(parameters: Sequence[torch.Tensor], site_size: int) -> list[Bucket]:
+    """Divide the parameters. All ranks of a site have the replicated buckets in the same order."""
+    by_kind: dict[_Kind, dict[int, torch.Tensor]] = {}
+    for index, parameter in enumerate(parameters):
+        if (shard := _shards.local(parameter)).numel():
+            by_kind.setdefault(_kind_of(parameter), {})[index] = shard
+    return [
+        Bucket(kind, group, site_size)
+        for kind in sorted(by_kind, key=lambda kind: kind.is_replicated)
+        for group in _divide(
+            by_kind[kind], _HOST_SIZE if kind.device.type == "cpu" else _DEVICE_SIZE
+        )
+    ]
+
+
+def with_scratch(vector: torch.Tensor, rows: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield the pieces of a vector, each with some rows of the same length to overwrite."""
+    size = min(len(vector), _CACHED_SIZE if vector.is_cpu else _DEVICE_SIZE)
+    scratch = vector.new_empty(rows, size)
+    for piece in vector.split(size):
+        yield piece, scratch[:, : len(piece)]
+
+
+def dense_strides(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Return the strides of a copy that keeps the memory format. It is then copied in one pass."""
+    like = torch.empty_strided(tensor.shape, tensor.stride(), device="meta")
+    return torch.empty_like(like).stride()
+
+
+def _kind_of(parameter: Any) -> _Kind:
+    is_sharded = any(placement.is_shard() for placement in getattr(parameter, "placements", ()))
+    is_first_copy = not is_sharded or _shards.is_first_copy(parameter)
+    return _Kind(_shards.local(parameter).device, parameter.dtype, not is_sharded, is_first_copy)
+
+
+def _divide(shards: dict[int, torch.Tensor], max_size: int) -> Iterator[dict[int, torch.Tensor]]:
+    group: dict[int, torch.Tensor] = {}
+    size = 0
+    for index, shard in shards.items():
+        if group and size + shard.numel() > max_size:
+            yield group
+            group = {}
+            size = 0
+        group[index] = shard
+        size += shard.numel()
+    yield group

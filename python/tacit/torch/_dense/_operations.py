@@ -1,0 +1,229 @@
+"""Implements `tacit_storage.run_operation`. The session decides all weights and peers."""
+
+import collections
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from ..._ffi._callbacks import Operation, OperationKind
+from ..._ffi._native import Role
+from .._device._stopwatch import Stopwatch
+from .._job._collectives import Collectives
+from .._replica import _shards
+from .._replica._ranks import Ranks
+from .._replica._replica import Replica
+from ._buckets import Bucket, make_buckets, with_scratch
+
+type _Tensors = Sequence[torch.Tensor]
+type _Begin = Callable[[torch.Tensor, Bucket], Callable[[], None]]  # returns what completes it
+_BUCKETS_IN_FLIGHT = 4
+
+
+class Request(NamedTuple):
+    """The inputs of a `tacit_operation`, which the first rank of a site sends to the others."""
+
+    kind: OperationKind
+    role: Role
+    weight: float
+    measures_distance: bool
+    targets: list[int]
+    sources: dict[int, float]  # the weight of each site
+    shifts: tuple[float, float]  # for positive and for negative elements
+
+    @staticmethod
+    def of(source: Operation) -> Request:
+        count = source.source_count
+        return Request(
+            OperationKind(source.kind),
+            Role(source.role),
+            source.weight,
+            bool(source.measures_distance),
+            source.targets[: source.target_count],
+            dict(zip(source.sources[:count], source.source_weights[:count])),
+            (source.positive_shift, source.negative_shift),
+        )
+
+
+class Operations:
+    """Runs each operation on all ranks of a site.
+
+    A rank exchanges its shard, or its part of the replicated tensors, with the same rank of the
+    other sites. Only operations with a result wait for the device.
+
+    Args:
+        replica: The parameters and their optimizer.
+        ranks: Those of the site.
+        collectives: Those of the script.
+
+    Attributes:
+        sent_bytes: Those of this site so far, estimated from this rank's.
+    """
+
+    def __init__(self, replica: Replica, ranks: Ranks, collectives: Collectives) -> None:
+        self.sent_bytes = 0.0
+        self._replica = replica
+        self._ranks = ranks
+        self._collectives = collectives
+        self._stopwatch = Stopwatch(self._device)
+        self._update_starts: dict[Bucket, torch.Tensor] = {}
+
+    def connect(self) -> None:
+        """Make the group's first call, in which NCCL may need all members. Collective."""
+        dist.all_reduce(torch.zeros(1, device=self._device), group=self._ranks.counterparts)
+
+    def run(self, request: Request, source: Operation | None = None) -> None:
+        """Run an operation. The first rank has its `source`, and stores the results there."""
+        replica = self._replica
+        replica.reshard()
+        named = replica.gradients() if request.role == Role.GRADIENTS else replica.weights()
+        tensors = [_shards.local(tensor).detach() for tensor in named.values()]
+        results = Operation() if source is None else source
+        match request.kind:
+            case OperationKind.AVERAGE:
+                self._average(tensors, request, results)
+            case OperationKind.MIX:
+                self._mix(tensors, request)
+            case OperationKind.SCALE_UPDATE:
+                self._scale_update(tensors, request.weight)
+            case OperationKind.SUM_BY_SIGN:
+                self._sum_by_sign(tensors, results)
+            case OperationKind.SHIFT_BY_SIGN:
+                self._shift_by_sign(tensors, *request.shifts)
+        if request.role == Role.PARAMETERS:
+            replica.masters.copy_to_parameters()
+
+    def _average(self, tensors: _Tensors, request: Request, results: Operation) -> None:
+        sites = len(self._collectives.network.sites)
+        squares = []
+
+        def begin(part: torch.Tensor, bucket: Bucket) -> Callable[[], None]:
+            before = part.clone() if request.measures_distance and bucket.is_counted else None
+            if request.weight == 0:
+                part.fill_(-0.0)
+            elif request.weight != 1:
+                part.mul_(request.weight)
+            work: Any = dist.all_reduce(part, group=self._ranks.counterparts, async_op=True)
+            self._count(2 * (sites - 1) / sites * part.nbytes)
+
+            def finish() -> None:
+                work.wait()
+                part.div_(sites)
+                if before is not None:
+                    squares.append(before.sub_(part).square_().sum(0, keepdim=True))
+
+            return finish
+
+        self._transfer(tensors, begin)
+        if request.measures_distance:
+            [results.squared_distance] = self._sum_over_site(squares, 1)
+
+    def _mix(self, tensors: _Tensors, request: Request) -> None:
+        def transfer(function: Any, vector: torch.Tensor, site: int) -> dist.P2POp:
+            return dist.P2POp(function, vector, group=self._ranks.counterparts, group_peer=site)
+
+        def begin(part: torch.Tensor, _: Bucket) -> Callable[[], None]:
+            received = {site: torch.empty_like(part) for site in request.sources}
+            # Separate calls could deadlock, because NCCL completes each before the next.
+            works = dist.batch_isend_irecv(
+                [transfer(dist.irecv, vector, site) for site, vector in received.items()]
+                + [transfer(dist.isend, part, site) for site in request.targets]
+            )
+            self._count(len(request.targets) * part.nbytes)
+
+            def finish() -> None:
+                for work in works:
+                    work.wait()
+                total = request.weight
+                for site, weight in request.sources.items():
+                    total += weight
+                    if weight:
+                        part.lerp_(received[site], weight / total)
+
+            return finish
+
+        if request.sources or request.targets:
+            self._transfer(tensors, begin)
+
+    def _scale_update(self, tensors: _Tensors, factor: float) -> None:
+        for bucket in self._buckets:
+            vector = bucket.read(tensors)
+            if factor != 1:
+                bucket.write(vector.lerp_(self._update_starts[bucket], 1 - factor), tensors)
+            self._update_starts[bucket] = vector.clone()
+
+    def _sum_by_sign(self, tensors: _Tensors, results: Operation) -> None:
+        """Count the negative elements, because the padding would count as positive ones."""
+        sums = []
+        for bucket in (bucket for bucket in self._buckets if bucket.is_counted):
+            part = bucket.part_of(bucket.read(tensors), self._ranks.rank)
+            for piece, terms in with_scratch(part, 3):
+                torch.clamp(piece, min=0, out=terms[0])
+                torch.clamp(piece, max=0, out=terms[1])
+                torch.lt(piece, 0, out=terms[2])
+                sums.append(terms.sum(1))
+        results.positive_sum, results.negative_sum, negatives = self._sum_over_site(sums, 3)
+        size = sum(parameter.numel() for parameter in self._replica.parameters.values())
+        results.positive_count = size - round(negatives)
+
+    def _shift_by_sign(self, tensors: _Tensors, positive: float, negative: float) -> None:
+        for bucket in self._buckets:
+            vector = bucket.read(tensors)
+            for piece, scratch in with_scratch(vector, 1):
+                is_negative = torch.lt(piece, 0, out=scratch[0])
+                piece.add_(is_negative, alpha=negative - positive).add_(positive)
+            bucket.write(vector, tensors)
+
+    def _transfer(self, tensors: _Tensors, begin: _Begin) -> None:
+        """Apply an exchange to this rank's part of each bucket, and gather the parts."""
+        in_flight = collections.deque[tuple[Bucket, torch.Tensor, Callable[[], None]]]()
+
+        def complete_oldest() -> None:
+            bucket, vector, finish = in_flight.popleft()
+            finish()
+            if bucket.parts > 1:
+                part = bucket.part_of(vector, self._ranks.rank)
+                dist.all_gather_single(vector, part, group=self._ranks.device_group)
+            bucket.write(vector, tensors)
+
+        self._stopwatch.start()
+        try:
+            for bucket in self._buckets:
+                vector = bucket.read(tensors, self._device)
+                finish = begin(bucket.part_of(vector, self._ranks.rank), bucket)
+                in_flight.append((bucket, vector, finish))
+                if len(in_flight) == _BUCKETS_IN_FLIGHT:
+                    complete_oldest()
+            while in_flight:
+                complete_oldest()
+        except RuntimeError:  # the backend knows only that a connection has failed
+            self._collectives.network.await_cause()
+            raise
+        self._collectives.waits.rounds_s += self._stopwatch.stop()
+
+    def _sum_over_site(self, terms: list[torch.Tensor], size: int) -> list[float]:
+        """Add up the vectors of all ranks. Waits for the device."""
+        total = torch.zeros(size, dtype=torch.float64, device="cpu")
+        if terms:
+            stacked = torch.stack([term.to(terms[0].device) for term in terms])
+            total = stacked.cpu().sum(0, dtype=torch.float64)
+        return list(map(float, self._ranks.sum(total)))
+
+    def _count(self, sent_bytes: float) -> None:
+        self.sent_bytes += self._ranks.size * sent_bytes
+
+    @functools.cached_property
+    def _buckets(self) -> list[Bucket]:
+        return make_buckets(list(self._replica.parameters.values()), self._ranks.size)
+
+    @functools.cached_property
+    def _device(self) -> torch.device:
+        """Return the device from which the backend sends. Gloo's `send` needs host memory."""
+        parameter: Any = next(iter(self._replica.parameters.values()))
+        device = _shards.local(parameter).device
+        if device.type == "cpu" and hasattr(parameter, "device_mesh"):  # FSDP may offload it
+            device = torch.empty(0, device=parameter.device_mesh.device_type).device
+        is_gloo = f"{device.type}:gloo" in dist.get_backend_config(self._ranks.device_group)
+        return torch.device("cpu") if is_gloo else device

@@ -321,7 +321,7 @@ void describe_state(const ClusterSetup& setup, const Layout& layout, CommandOutp
       fmt::format("auto needs {} GB of free memory on each GPU, which only FSDP2 divides among them. With "
                   "that state in host "
                   "memory, a step takes about {} s longer than predicted.",
-                  format_cell(state_bytes * size / 1e9, 3), format_cell(host_s * size, 2)));
+                  format_cell(state_bytes * size / 1e9, 3), format_cell(host_s * size, 3)));
 }
 
 void execute(const PlanFlags& flags) {

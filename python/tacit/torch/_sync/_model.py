@@ -133,10 +133,9 @@ class SiteModel:
             session._set({"segments": cuts, "require.memory format of the parameters": orders})
         elif is_direct:
             shards = map(_shards.local, self._replica.parameters.values())
-            strides = zlib.crc32(repr(list(map(dense_strides, shards))).encode())
-            session._set(
-                {"dense_in_storage": 1, "require.memory format of the parameters": strides}
-            )
+            formats = [(shard.device.type, dense_strides(shard)) for shard in shards]
+            required = {"require.devices and memory formats": zlib.crc32(repr(formats).encode())}
+            session._set({"dense_in_storage": 1} | required)
         session._set_storage(_callbacks.Storage(storage))
         self._declare_weights()
         _declare(session, Role.GRADIENTS, self._replica.parameters)

@@ -161,7 +161,8 @@ TEST(NetworkCallbacks, MustNotBeNull) {
 
 TEST(StorageCallbacks, FailureIsReportedAsACallbackError) {
   const auto failing = [](void*, const tacit_range*, const tacit_buffer*) { return 1; };
-  const tacit_storage storage{sizeof(tacit_storage), nullptr, failing, failing, nullptr, nullptr, nullptr};
+  const tacit_storage storage{
+      sizeof(tacit_storage), nullptr, failing, failing, nullptr, nullptr, nullptr, nullptr};
   CapiRank run("parallel");
   ASSERT_EQ(tacit_set_storage(run.session, &storage), TACIT_OK);
   EXPECT_EQ(run.train(), TACIT_ERROR_CALLBACK);

@@ -41,7 +41,7 @@ class TorchSession {
       reject("TorchSession cannot share the optimizer's state; choose another method");
     if (is_adaptive(optimizer)) session_.set("adaptive_optimizer", "1");
     bind_tensors(model);
-    const tacit_storage storage{sizeof storage, this, read, write, nullptr, nullptr, nullptr};
+    const tacit_storage storage{sizeof storage, this, read, write, nullptr, nullptr, nullptr, nullptr};
     Error::check(tacit_set_storage(session_.handle(), &storage));
     call([this] { session_.start(); });
   }

@@ -63,6 +63,7 @@ def read_sequences(file, tokenizer):
 def add_adapters(model, rank):
     from peft import LoraConfig, get_peft_model
 
+    torch.manual_seed(0)  # so that all ranks start with the same adapters
     return get_peft_model(model, LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear"))
 
 

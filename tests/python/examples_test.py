@@ -63,6 +63,7 @@ def save_language_model(directory):
         embd_pdrop=0,
         resid_pdrop=0,
     )
+    torch.manual_seed(0)
     GPT2LMHeadModel(config).save_pretrained(directory)
     ByT5Tokenizer().save_pretrained(directory)
     return directory

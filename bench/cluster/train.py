@@ -58,7 +58,7 @@ def main(buckets, steps):
     assert sum(parameter.numel() for parameter in task.parameters()) == PARAMETERS
     bucket_mb = 4 * PARAMETERS / 2**20 / buckets if buckets > 1 else 25
     model = torch.nn.parallel.DistributedDataParallel(
-        task, broadcast_buffers=False, bucket_cap_mb=bucket_mb
+        task, forward_sync_buffers=False, bucket_cap_mb=bucket_mb
     )
     optimizer = task.optimizer(LR)
     scheduler = torch.optim.lr_scheduler.LambdaLR(

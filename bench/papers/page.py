@@ -3,6 +3,8 @@
 import json
 import math
 import statistics
+import subprocess
+import sys
 from pathlib import Path
 
 import jinja2
@@ -90,6 +92,12 @@ def expect(condition):
     return ""
 
 
+def report_of(benchmark):
+    """Returns the table of another benchmark's saved runs."""
+    command = [sys.executable, ROOT / "scripts/bench", benchmark, "--report"]
+    return subprocess.check_output(command, text=True).strip()
+
+
 def render(page):
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
@@ -105,7 +113,7 @@ def render(page):
     minutes = {name: experiment[1] for name, experiment in EXPERIMENTS.items()}
     results = {name: read(name) for name in EXPERIMENTS}
     return environment.get_template(f"{page.name}.jinja").render(
-        results=results, command=command, minutes=minutes, expect=expect
+        results=results, command=command, minutes=minutes, expect=expect, report_of=report_of
     )
 
 

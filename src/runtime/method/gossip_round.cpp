@@ -14,9 +14,11 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
 }
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
+//
+// If the storage transfers the models, model() is empty, so the engine carries only the mass. A missing
+// neighbor is then noticed by the engine, whose errors name it.
 void GossipRound::open() {
-  if (node_.config.storage_transfers) return open_in_storage();
-  if (node_.config.in_storage) {
+  if (node_.config.in_storage && !node_.config.storage_transfers) {
     node_.parameters.pass(
         node_.parameters.all(), Parameters::Access::read,
         [&](const Parameters::Visit& visit) { ops::copy(visit.x, visit.chunk.of(model())); });
@@ -55,20 +57,14 @@ void GossipRound::mix_in_place() {
   }
 }
 
-// The engine carries only the masses of push-sum, so other graphs do not wait for it at all.
-void GossipRound::open_in_storage() {
-  if (node_.config.push_sum) return send(node_.batch.step, {}, node_.mass, 0);
-  find_peers(node_.batch.step);
-}
-
 // Under push-sum, the tensors hold each model divided by its mass.
 void GossipRound::mix_in_storage() {
-  const Messages masses = request_.is_open() ? request_.wait_for_all() : Messages{};
+  const Messages messages = request_.wait_for_all();
   source_weights_.clear();
-  for (std::size_t k = 0; k < from_.size(); ++k)
-    source_weights_.push_back(step_size_ * peers_.weights[k] * (masses.empty() ? 1 : masses[k].scalars[0]));
-  node_.mass = mixed_mass(masses);
-  if (request_.is_open()) request_.release();
+  for (std::size_t k = 0; k < messages.size(); ++k)
+    source_weights_.push_back(step_size_ * peers_.weights[k] * messages[k].scalars[0]);
+  node_.mass = mixed_mass(messages);
+  request_.release();
   tacit_operation mix = make_operation(TACIT_OPERATION_MIX, TACIT_PARAMETERS, own_weight() * mass_);
   mix.targets = to_.data();
   mix.target_count = to_.size();
@@ -106,7 +102,8 @@ void GossipRound::send(long step, Buffer model, double mass, std::size_t slot) {
 }
 
 Message GossipRound::encode(long step, Buffer model) {
-  const std::span<const double> scalars{&mass_, node_.config.push_sum ? std::size_t{1} : 0};
+  const bool sends_mass = node_.config.push_sum || node_.config.storage_transfers;
+  const std::span<const double> scalars{&mass_, sends_mass ? std::size_t{1} : 0};
   if (mode_ == GossipMode::exact) return {model, {}, scalars};
   wait_sent(slot_);
   Buffer values = model;

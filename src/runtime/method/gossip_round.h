@@ -31,7 +31,6 @@ class GossipRound {
   [[nodiscard]] Buffer model() const { return node_.config.in_storage ? buffers_.received : buffers_.x; }
   [[nodiscard]] Buffer segment(int index) const { return slice(model(), index, segments_); }
   void mix_in_place();
-  void open_in_storage();
   void mix_in_storage();
   void find_peers(long step);
   [[nodiscard]] Message encode(long step, Buffer model);

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -259,26 +260,56 @@ def test_a_scripts_own_sum_of_gradients_stays_within_the_site(has_hook):
     assert first != second
 
 
-def gather_features():
+def gather_features(is_functional):
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
     features = model(torch.randn(4, 10))
-    dist.all_gather([torch.empty_like(features) for _ in range(2)], features)
+    if is_functional:
+        functional.all_gather_single(features.detach(), 0, dist.group.WORLD).wait()
+    else:
+        dist.all_gather([torch.empty_like(features) for _ in range(2)], features)
     features.sum().backward()
     optimizer.step()
 
 
-def test_a_loss_over_gathered_features_is_still_refused():
-    for outcome in launch.attempt(gather_features, flags=trusted()):
+@pytest.mark.parametrize("is_functional", [False, True], ids=["plain", "functional"])
+def test_a_loss_over_gathered_features_is_still_refused(is_functional):
+    for outcome in launch.attempt(gather_features, flags=trusted(), is_functional=is_functional):
         assert "features from other sites" in outcome["error"]
+
+
+def make_mistake(mistake):
+    module = nn.Sequential(make_model(), nn.Linear(3, 3), nn.Linear(3, 3))
+    if mistake == "shared memory":
+        module[2].weight.data = module[1].weight.data
+    model = DistributedDataParallel(module)
+    optimizer = make_optimizer(model)
+    if mistake == "functional sum":
+        with model.no_sync():
+            loss_of(model, 0).backward()
+        functional.all_reduce(module[1].weight.grad, "sum", dist.group.WORLD).wait()
+    train(model, optimizer, range(3 + rank()))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ("shared memory", "share memory"),
+        ("functional sum", "cannot stay within the site"),
+        ("unequal steps", "the end of the script"),
+    ],
+)
+def test_what_would_train_wrongly_or_hang_is_refused(mistake, message):
+    for outcome in launch.attempt(make_mistake, flags=trusted("gossip"), mistake=mistake):
+        assert message in outcome["error"]
 
 
 def overflow_on_one_site():
     model = DistributedDataParallel(make_model())
     optimizer = make_optimizer(model)
-    for step in range(6):
+    for step in range(8):
         optimizer.zero_grad()
-        (loss_of(model, step) * (torch.inf if (step, rank()) == (2, 1) else 1)).backward()
+        (loss_of(model, step) * (torch.inf if rank() == 1 and step in (2, 3, 5) else 1)).backward()
         if nn.utils.clip_grad_norm_(model.parameters(), 1).isfinite():
             optimizer.step()
     return values_of(model)

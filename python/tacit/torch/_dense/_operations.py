@@ -1,13 +1,16 @@
 """Implements `tacit_storage.run_operation`. The session decides all weights and peers."""
 
 import collections
+import datetime
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
+from ..._errors import ConfigError, Error
 from ..._ffi._callbacks import Operation, OperationKind
 from ..._ffi._native import Role
 from .._device._stopwatch import Stopwatch
@@ -71,7 +74,9 @@ class Operations:
         self._update_starts: dict[Bucket, torch.Tensor] = {}
 
     def connect(self) -> None:
-        """Make the group's first call, in which NCCL may need all members. Collective."""
+        """Raise ConfigError unless the rounds can work on the weights. Collective."""
+        _check_weights({name: _shards.local(p) for name, p in self._replica.parameters.items()})
+        # NCCL may need all members in a group's first call.
         dist.all_reduce(torch.zeros(1, device=self._device), group=self._ranks.counterparts)
 
     def run(self, request: Request, source: Operation | None = None) -> None:
@@ -79,7 +84,7 @@ class Operations:
         replica = self._replica
         replica.reshard()
         named = replica.gradients() if request.role == Role.GRADIENTS else replica.weights()
-        tensors = [_shards.local(tensor).detach() for tensor in named.values()]
+        tensors = [_shards.local(tensor).data for tensor in named.values()]
         results = Operation() if source is None else source
         match request.kind:
             case OperationKind.AVERAGE:
@@ -100,19 +105,17 @@ class Operations:
         squares = []
 
         def begin(part: torch.Tensor, bucket: Bucket) -> Callable[[], None]:
-            before = part.clone() if request.measures_distance and bucket.is_counted else None
-            if request.weight == 0:
-                part.fill_(-0.0)
-            elif request.weight != 1:
-                part.mul_(request.weight)
-            work: Any = dist.all_reduce(part, group=self._ranks.counterparts, async_op=True)
+            # A sum in place would leave a failed job with wrong weights, which it may yet save.
+            total = part * request.weight if request.weight else torch.full_like(part, -0.0)
+            work: Any = dist.all_reduce(total, group=self._ranks.counterparts, async_op=True)
             self._count(2 * (sites - 1) / sites * part.nbytes)
 
             def finish() -> None:
                 work.wait()
-                part.div_(sites)
-                if before is not None:
-                    squares.append(before.sub_(part).square_().sum(0, keepdim=True))
+                if request.measures_distance and bucket.is_counted:
+                    difference = part.sub(total, alpha=1 / sites)
+                    squares.append(difference.square_().sum(0, keepdim=True))
+                torch.div(total, sites, out=part)
 
             return finish
 
@@ -134,8 +137,10 @@ class Operations:
             self._count(len(request.targets) * part.nbytes)
 
             def finish() -> None:
+                # Gloo ignores `set_timeout` here, whereas a timeout would make NCCL block the host.
+                timeout = datetime.timedelta(seconds=self._collectives.timeout_s)
                 for work in works:
-                    work.wait()
+                    work.wait(timeout) if part.is_cpu else work.wait()
                 total = request.weight
                 for site, weight in request.sources.items():
                     total += weight
@@ -198,9 +203,11 @@ class Operations:
                     complete_oldest()
             while in_flight:
                 complete_oldest()
-        except RuntimeError:  # the backend knows only that a connection has failed
-            self._collectives.network.await_cause()
+        except torch.OutOfMemoryError:
             raise
+        except RuntimeError as error:  # the backend knows only that a connection has failed
+            self._collectives.network.await_cause()
+            raise Error(f"a round between the sites has failed: {error}") from error
         self._collectives.waits.rounds_s += self._stopwatch.stop()
 
     def _sum_over_site(self, terms: list[torch.Tensor], size: int) -> list[float]:
@@ -227,3 +234,22 @@ class Operations:
             device = torch.empty(0, device=parameter.device_mesh.device_type).device
         is_gloo = f"{device.type}:gloo" in dist.get_backend_config(self._ranks.device_group)
         return torch.device("cpu") if is_gloo else device
+
+
+def _check_weights(weights: dict[str, torch.Tensor]) -> None:
+    """Buckets that are in flight together must not overlap, and mixing must not create NaN."""
+    names = {name: name.partition(".")[2] for name in weights}
+    for name, tensor in weights.items():
+        if tensor.isinf().any():
+            raise ConfigError(f"{names[name]} has infinite values, which cannot be averaged")
+    spans = sorted(
+        (tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes, names[name])
+        for name, tensor in weights.items()
+        if tensor.numel() and tensor.data_ptr()
+    )
+    for (_, end, name), (start, _, other) in itertools.pairwise(spans):
+        if start < end:
+            raise ConfigError(
+                f"{name} and {other} share memory, which --trusted-network does not support. Tie "
+                "them by assigning the parameter instead of its .data, or remove the flag"
+            )

@@ -1,11 +1,14 @@
 """Observes a script's collectives if its own backend connects the sites (--trusted-network).
 
 The groups are then PyTorch's own. As in `_group`, sums of gradients stay within the site, and other
-calls show whether the loss uses features from other sites.
+calls show whether the loss uses features from other sites. A group's hook sees all calls, also
+functional and compiled ones, but it can only refuse them.
 """
 
 import os
 import socket
+import threading
+import weakref
 from typing import Any
 
 import torch
@@ -18,19 +21,22 @@ from . import _group
 from ._training import Training
 from ._wrapping import Function, wraps
 
-# The methods of a process group that give other ranks a tensor, under the names of all releases.
-# Each has the name of its call, and the position of its input.
+_HOOK_ID = 0x7AC17
+# The calls that give other ranks a tensor, by the first word of their names in a hook.
 _DISTRIBUTIONS = {
-    "allgather": ("all_gather", 1),
-    "all_gather_single": ("all_gather", 1),
-    "_allgather_base": ("all_gather", 1),
-    "alltoall": ("all_to_all", 1),
-    "all_to_all_single": ("all_to_all", 1),
-    "alltoall_base": ("all_to_all", 1),
-    "broadcast": ("broadcast", 0),
-    "send": ("send", 0),
-    "recv": ("recv", 0),
+    "ALLGATHER": "all_gather",
+    "ALLTOALL": "all_to_all",
+    "BROADCAST": "broadcast",
+    "SEND": "send",
+    "RECV": "recv",
 }
+
+
+class _Call(threading.local):
+    has_no_gradients = False  # known for the all-reduce that this thread is making
+
+
+_call = _Call()
 
 
 def check_gpus(collectives: Collectives, device: torch.device | None) -> None:
@@ -49,27 +55,51 @@ def check_gpus(collectives: Collectives, device: torch.device | None) -> None:
             )
 
 
-def observe_collectives(training: Training) -> None:
-    @wraps(dist.ProcessGroup, "allreduce")
-    def _(original: Function, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        if group in training.spanning_groups:
-            opts = next(iter([*args, *kwargs.values()]), None)
-            work = _group.reduce_gradients(training, group.size(), tree_leaves(tensors), opts)
-            if work is not None:
-                return work
-            training.collectives.count_call()
-        return original(group, tensors, *args, **kwargs)
+def confine_gradients(training: Training) -> None:
+    """Keep the sums of gradients that a script makes through a group's methods within the site."""
+    if not hasattr(dist.ProcessGroup, "register_pre_hook"):
+        raise ConfigError(
+            f"with --trusted-network, this method needs hooks that PyTorch {torch.__version__} "
+            "lacks. Upgrade to PyTorch 2.16, or remove the flag"
+        )
 
-    for name, (operation, position) in _DISTRIBUTIONS.items():
-        if hasattr(dist.ProcessGroup, name):
-            _observe_distribution(training, name, operation, position)
+    def all_reduce(original: Function, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if group not in training.spanning_groups:
+            return original(group, tensors, *args, **kwargs)
+        opts = next(iter([*args, *kwargs.values()]), None)
+        work = _group.reduce_gradients(training, group.size(), tree_leaves(tensors), opts)
+        if work is not None:
+            return work
+        _call.has_no_gradients = True
+        try:
+            return original(group, tensors, *args, **kwargs)
+        finally:
+            _call.has_no_gradients = False
+
+    for name in ("allreduce", "allreduce_coalesced"):
+        wraps(dist.ProcessGroup, name)(all_reduce)
 
 
-def _observe_distribution(training: Training, name: str, operation: str, position: int) -> None:
-    @wraps(dist.ProcessGroup, name)
-    def _(original: Function, group: Any, *args: Any, **kwargs: Any) -> Any:
-        if group in training.spanning_groups and position < len(args):
-            _group.check_outside_of_hook(operation)
-            training.usage.note_distribution(operation, tree_leaves(args[position])[0])
-            training.collectives.count_call()
-        return original(group, *args, **kwargs)
+def observe(training: Training, group: Any) -> None:
+    """Follow the calls of a group for as long as it is in `training.spanning_groups`."""
+    reference = weakref.ref(group)
+    size = group.size()
+
+    def before_call(call: Any) -> None:
+        if reference() not in training.spanning_groups:
+            return
+        kind = call.name.name.partition("_")[0]
+        tensors = call.input_tensors or call.output_tensors
+        _group.check_outside_of_hook(f"a functional or unusual collective ({kind.lower()})")
+        if kind in _DISTRIBUTIONS and tensors:
+            training.usage.note_distribution(_DISTRIBUTIONS[kind], tensors[0])
+        is_unexamined = kind == "ALLREDUCE" and not _call.has_no_gradients
+        if is_unexamined and _group.has_gradients(training, size, tensors):
+            raise ConfigError(
+                "with --trusted-network, a functional or compiled all-reduce of the gradients "
+                "cannot stay within the site. Use torch.distributed.all_reduce, or remove the flag"
+            )
+        training.collectives.count_call()
+
+    training.spanning_groups.add(group)
+    group.register_pre_hook(_HOOK_ID, before_call)

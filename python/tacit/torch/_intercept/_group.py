@@ -364,6 +364,14 @@ def check_outside_of_hook(operation: str) -> None:
         _refuse_hook(operation)
 
 
+def has_gradients(training: Training, size: int, tensors: list[Tensor]) -> bool:
+    """Return whether a sum among `size` ranks is that of a wrapped model's gradients."""
+    is_global = size == training.collectives.network.size
+    is_main = threading.current_thread() is threading.main_thread()
+    is_real = all(map(torch.is_floating_point, tensors))
+    return is_global and is_main and is_real and all(map(training.before_all_reduce, tensors))
+
+
 def reduce_gradients(training: Training, size: int, tensors: list[Tensor], opts: Any) -> Any:
     """Keep an all-reduce among `size` ranks within the site if it has gradients. Return its `Work`.
 
@@ -374,9 +382,7 @@ def reduce_gradients(training: Training, size: int, tensors: list[Tensor], opts:
     is_sum = name in ("SUM", "AVG") and all(map(torch.is_floating_point, tensors))
     site = _hook.site
     if site is None:
-        is_global = size == training.collectives.network.size
-        is_main = threading.current_thread() is threading.main_thread()
-        if not (is_sum and is_global and is_main and all(map(training.before_all_reduce, tensors))):
+        if not (is_sum and has_gradients(training, size, tensors)):
             return None
         site = training.ranks.device_group
     elif not is_sum:

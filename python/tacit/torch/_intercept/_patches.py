@@ -45,7 +45,7 @@ def install(training: Training) -> None:
     Training.current = training
     _route_process_groups(training)
     if training.collectives.network.is_direct:
-        _direct.observe_collectives(training)
+        _direct.confine_gradients(training)
     _repeat_object_gathers(training)
     _confine_ddp(training)
     _follow_timeouts(training)
@@ -181,7 +181,7 @@ def _route_process_groups(training: Training) -> None:
             if uses_nccl and not arguments["global_ranks_in_group"]:
                 _direct.check_gpus(training.collectives, device)
             group, store = original(**arguments)
-            training.spanning_groups.add(group)
+            _direct.observe(training, group)
             return group, store
         if ranks != sorted(ranks):
             raise ConfigError("the ranks of a process group that spans sites must be sorted")

@@ -32,7 +32,7 @@ class _Shard:
     """This rank's block of a tensor whose elements are `span` of the vector."""
 
     def __init__(self, tensor: Any, span: range) -> None:
-        self.local = _shards.local(tensor).detach()
+        self.local = _shards.local(tensor).data  # a graph may still need the parameter
         self.span = span
         self.shape = tensor.shape
         self.block = _shards.block_of(tensor)

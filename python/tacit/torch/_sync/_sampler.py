@@ -35,4 +35,5 @@ def _first_elements(tensor: torch.Tensor) -> torch.Tensor:
 
 def _join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     first, *others = tensors
-    return torch.cat([first, *(one.to(first.device) for one in others)])
+    with torch.autocast(first.device.type, enabled=False):  # it rejects the other 16-bit type
+        return torch.cat([first, *(one.to(first.device) for one in others)])

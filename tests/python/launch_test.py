@@ -226,9 +226,9 @@ def test_an_untested_release_of_pytorch_gets_a_notice(monkeypatch, caplog):
     caplog.set_level("INFO", "tacit")
     major, minor = _rank.NEWEST_TESTED_TORCH
     assert f"torch=={major}.{minor}." in (ROOT / "tests/requirements-torch-newest.txt").read_text()
-    network = types.SimpleNamespace(site=0, sites=[[0], [1]], size=2, restarts=0)
+    network = types.SimpleNamespace(rank=0, site=0, sites=[[0], [1]], size=2, restarts=0)
     network.is_first_of_site = True
-    network.settings = types.SimpleNamespace(method="auto")
+    network.settings = types.SimpleNamespace(method="auto", trusted_network=False)
     for version, is_newer in (f"{major}.{minor}.1+cpu", False), (f"{major}.{minor + 1}.0a0", True):
         monkeypatch.setattr(torch, "__version__", version)
         _rank._introduce(network)

@@ -309,6 +309,7 @@ class Part:
         if flags is None or StepFlag.GRADIENT_EXCLUDED in flags:
             for gradient in self.replica.gradients().values():
                 gradient.fill_(math.nan)  # as with DDP, so that all sites skip the step
+            self.reductions = 0  # the next step does not accumulate these passes
         is_averaged = flags is None or StepFlag.NEW_GRADIENTS in flags
         self.stage = Stage.AVERAGED if is_averaged else Stage.BEGUN
         if self.stage == Stage.BEGUN:

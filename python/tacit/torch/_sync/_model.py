@@ -88,7 +88,8 @@ class SiteModel:
         """
         self._since_access.start()
         try:
-            return self._leader.run(self, function)
+            with torch.autocast(self.device.type, enabled=False):  # the script may step within it
+                return self._leader.run(self, function)
         finally:
             self._release_views()
 

@@ -15,8 +15,8 @@ GossipRound::GossipRound(NodeContext& node, const Graph& graph)
 
 // Encoded messages alternate between the slots. Exact gossip sends the model buffer itself.
 //
-// If the storage transfers the models, model() is empty, so the engine carries only the mass. A missing
-// neighbor is then noticed by the engine, whose errors name it.
+// If the storage transfers the models, model() is empty, so the engine carries only the mass. That exchange
+// proves that the neighbors are in the same round of the same session, which the storage cannot check.
 void GossipRound::open() {
   if (node_.config.in_storage && !node_.config.storage_transfers) {
     node_.parameters.pass(

@@ -111,8 +111,7 @@ void Roster::check() const {
   if (options.trusts_network && per_site == 0 && unequal != machines.end()) {
     fail(
         "with --trusted-network, all sites need the same number of ranks, but {} has {} and {} has {}; "
-        "change "
-        "--nproc-per-node, or pass --ranks-per-site",
+        "change --nproc-per-node, or pass --ranks-per-site",
         unequal->host, unequal->ranks, std::next(unequal)->host, std::next(unequal)->ranks);
   }
   if (per_site == 0) return;

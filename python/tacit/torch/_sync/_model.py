@@ -18,6 +18,7 @@ from .._dense import _operations
 from .._dense._buckets import dense_strides
 from .._dense._operations import Operations
 from .._device import _staging, _streams
+from .._device._modes import computing
 from .._device._stopwatch import Stopwatch
 from .._replica import _shards
 from .._replica._checksums import checksum
@@ -80,7 +81,6 @@ class SiteModel:
         self._busy_s = 0.0
         self._since_access = Stopwatch(self.device)  # by the script or the session
 
-    @torch.no_grad()
     def serve[Result](self, function: Callable[[], Result]) -> Result:
         """Call a function on the first rank, and return its result on all ranks.
 
@@ -88,7 +88,7 @@ class SiteModel:
         """
         self._since_access.start()
         try:
-            with torch.autocast(self.device.type, enabled=False):  # the script may step within it
+            with computing(self.device):
                 return self._leader.run(self, function)
         finally:
             self._release_views()

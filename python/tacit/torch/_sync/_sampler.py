@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
+from .._device._modes import computing
 from .._replica import _shards
 
 _TENSORS = 8
@@ -35,5 +36,5 @@ def _first_elements(tensor: torch.Tensor) -> torch.Tensor:
 
 def _join(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     first, *others = tensors
-    with torch.autocast(first.device.type, enabled=False):  # it rejects the other 16-bit type
+    with computing(first.device):
         return torch.cat([first, *(one.to(first.device) for one in others)])

@@ -10,6 +10,7 @@ import torch
 from ..._errors import ConfigError
 from ..._ffi._callbacks import deferring_signals
 from .._device._kernels import kernels_for
+from .._device._modes import computing
 from .._device._table import Table, Vectors
 from .._replica import _shards
 from .._replica._checksums import model_checksum
@@ -85,7 +86,7 @@ class State:
             if any(map(_is_freed, shards)):
                 return False
             self._addresses = addresses
-            with _computing(self.device):
+            with computing(self.device):
                 self.table.bind(map(_in_order, shards, self.layout.orders))
         return True
 
@@ -102,7 +103,7 @@ class State:
             self._replica.masters.follow_parameters()
         if not self.is_available():
             raise ConfigError("the script has freed or resized parameters that it still trains")
-        with deferring_signals(), _computing(self.device):
+        with deferring_signals(), computing(self.device):
             self.table.load()
             self._is_accessing = True
             self._has_written = False
@@ -242,7 +243,7 @@ class State:
 
     def lag(self) -> float:
         """Estimate the length of the unsent updates, relative to the shared model's movement."""
-        with _computing(self.device):
+        with computing(self.device):
             unsent = _sample(self.vectors.residual)
             if self.vectors.progress is not None:
                 unsent = unsent + _sample(self.vectors.progress)
@@ -272,13 +273,6 @@ class State:
         self._replica.masters.copy_to_parameters()
         torch.clear_autocast_cache()
         self._replica.reshard()
-
-
-@contextlib.contextmanager
-def _computing(device: torch.device) -> Iterator[None]:
-    """Compute in float32, whatever the script has selected."""
-    with torch.inference_mode(False), torch.no_grad(), torch.autocast(device.type, enabled=False):
-        yield
 
 
 def _address_of(shard: torch.Tensor) -> object:

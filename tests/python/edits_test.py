@@ -237,6 +237,26 @@ def test_a_rollback_drops_the_updates_of_any_spike(uses_load):
         assert max(after) < 1.05 * before
 
 
+def load_one_tensor():
+    """Take one step, load a small tensor that no sample covers, and let the rounds run dry."""
+    module = Weights(*torch.ones(19, 1000))
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    for step in range(40):
+        take_step(model, optimizer, *torch.full((19, 1000), float(step == 0)))
+        if step == 2:
+            loaded = module.tensors[1].detach().clone()
+            loaded[500] = 1.25
+            module.load_state_dict({"tensors.1": loaded}, strict=False)
+            expected = module.flat().tolist()
+    return module.flat().tolist() == expected
+
+
+def test_a_partial_load_is_a_rollback():
+    flags = {"method": launch.planned({"bits": 1}, rescale="none")}
+    assert launch.results_of(launch.attempt(load_one_tensor, flags=flags)) == [True, True]
+
+
 def edit_with_pending_updates(edit):
     """Take one step, edit, and let the rounds run dry. Return the means of four parts."""
     module = Weights(*torch.ones(3, 1000))

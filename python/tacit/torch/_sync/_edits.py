@@ -618,7 +618,7 @@ class EditTracker:
             tensors[sorted(self._rewritten())] = 1
         self._ranks.sum(summary)
         load = LoadKind.OTHER_WEIGHTS if loads[LoadKind.OTHER_WEIGHTS] else LoadKind.NONE
-        if loads[LoadKind.SAME_WEIGHTS] == self._ranks.size:  # a rank's samples may miss a change
+        if loads[LoadKind.SAME_WEIGHTS] == self._ranks.size:  # a load may change only some shards
             load = LoadKind.SAME_WEIGHTS
         square, zeros = totals.tolist()
         return math.sqrt(square), zeros > 0, int(tensors.count_nonzero()), load

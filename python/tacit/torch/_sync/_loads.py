@@ -22,19 +22,23 @@ class LoadKind(enum.IntEnum):
     OTHER_WEIGHTS = 2  # the script has loaded other weights, and has kept them
 
 
-class _LoadSamples(NamedTuple):
+class _LoadedChange(NamedTuple):
+    """Has summaries of the weights from before and after the loads that have not been undone."""
+
     before: torch.Tensor
     after: torch.Tensor
+    sample_before: torch.Tensor
 
 
 class LoadTracker:
-    """Follows the calls of `load_state_dict` by samples of the weights. Does not communicate.
+    """Follows the calls of `load_state_dict` by summaries of the weights. Does not communicate.
 
-    A partial load that changes none of the sampled weights counts as `LoadKind.SAME_WEIGHTS`.
+    A step takes only a sample of a few tensors. A load may change any single tensor, so it takes a
+    summary of all tensors.
 
     Attributes:
         kind: What the loads since the previous step amount to, as of the last call of `resolve`.
-        changed_nothing: Whether the last load has changed none of the sampled weights.
+        changed_nothing: Whether the last load has left the weights as they were.
     """
 
     def __init__(self, sampler: WeightSampler) -> None:
@@ -43,13 +47,12 @@ class LoadTracker:
         self._sampler = sampler
         self._initial = sampler.weights()
         self._trained = self._initial
-        self._before_load = self._initial
+        self._before_load = self._initial, self._initial  # a summary and a sample
         self._has_reloaded = False
-        # Samples from before and after the loads that have not been undone.
-        self._change: _LoadSamples | None = None
+        self._change: _LoadedChange | None = None
 
     def before_load(self) -> None:
-        self._before_load = self._sampler.weights()
+        self._before_load = self._sampler.summary(), self._sampler.weights()
 
     def after_load(self, has_written: bool) -> None:
         """Record the effect of a load.
@@ -57,12 +60,13 @@ class LoadTracker:
         `has_written` is False if the load has left all parameters alone, as one that is not strict
         may.
         """
-        loaded = self._sampler.weights()
-        self.changed_nothing = _distance(loaded, self._before_load) == 0
+        before, sample_before = self._before_load
+        loaded = self._sampler.summary()
+        self.changed_nothing = _distance(loaded, before) == 0
         if self.changed_nothing:
             self._has_reloaded |= has_written and self._change is None
         elif self._change is None:
-            self._change = _LoadSamples(self._before_load, loaded)
+            self._change = _LoadedChange(before, loaded, sample_before)
         elif _distance(loaded, self._change.before) == 0:
             self._change = None
         else:
@@ -72,7 +76,7 @@ class LoadTracker:
         """Before training continues, find out whether the loaded weights have stayed."""
         self.kind = LoadKind.SAME_WEIGHTS if self._has_reloaded else LoadKind.NONE
         if self._change is not None:
-            now = self._sampler.weights()
+            now = self._sampler.summary()
             if _distance(now, self._change.after) < _distance(now, self._change.before):
                 self.kind = LoadKind.OTHER_WEIGHTS
 
@@ -102,7 +106,11 @@ class LoadTracker:
         """
         if self._change is None:
             return self._has_reloaded
-        return self._has_reloaded or _distance(self._sampler.weights(), self._trained) != 0
+        return (
+            self._has_reloaded
+            or _distance(self._sampler.weights(), self._trained) != 0
+            or _distance(self._sampler.summary(), self._change.before) != 0
+        )
 
     def final_samples(self) -> list[torch.Tensor]:
         """Return samples of the initial, the last trained and the final weights.
@@ -110,14 +118,14 @@ class LoadTracker:
         If the script has loaded weights since its last step, the final weights are those from
         before that load.
         """
-        final = self._sampler.weights() if self._change is None else self._change.before
+        final = self._sampler.weights() if self._change is None else self._change.sample_before
         if final.is_meta or final.shape != self._trained.shape:
             final = self._trained  # the script has freed or resized them
         return [self._initial, self._trained, final]
 
 
 def _distance(samples: torch.Tensor, other_samples: torch.Tensor) -> float:
-    """Return the distance between two samples, or infinity if they cannot be compared.
+    """Return the distance between two samples or summaries, or infinity if they differ in size.
 
     The script may have converted or moved the model between the two samples.
     """

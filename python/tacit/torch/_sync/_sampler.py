@@ -19,10 +19,22 @@ class WeightSampler:
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._all_parameters = parameters
         self._parameters = parameters[:: -math.ceil(len(parameters) / _TENSORS)]
 
     def weights(self) -> torch.Tensor:
         return _join(map(_first_elements, self._parameters))
+
+    def summary(self) -> torch.Tensor:
+        """Return the first elements and the norm of every parameter. Reads the whole model."""
+        parts = [self.weights()]
+        for parameter in self._all_parameters:
+            weights = _shards.local(parameter).detach()
+            if not weights.is_meta:
+                dtype = torch.promote_types(weights.dtype, torch.float32)
+                norm = torch.linalg.vector_norm(weights, dtype=dtype)
+                parts += [_first_elements(weights), norm.reshape(1)]
+        return _join(parts).nan_to_num()
 
     def gradients(self) -> torch.Tensor:
         return _join(

@@ -17,6 +17,7 @@ from .._job._network import JobNetwork
 _ANSWER_S = 3  # the time for the other machines to notice the failure
 _MAX_PATHS = 32  # in an error message
 _MAX_LISTINGS = 256
+_WEIGHT_SUFFIXES = ".safetensors", ".bin", ".pt", ".pth", ".ckpt"
 _REMEDIES = (
     "The machines do not share a file system, and --share copies files only before a start. Let "
     "each machine write its own copy, send the contents through torch.distributed, or turn that "
@@ -69,26 +70,32 @@ class DiskComparison:
         self._calls = collections.Counter[str]()
         self._ignored = sys.prefix, sys.base_prefix, "/proc", "/sys", "/dev"
         self._list_directory = os.listdir
+        self._start_s = time.time()
         for function in (os.listdir, os.scandir):
             setattr(os, function.__name__, _ObservedListing(function, self._note_listing))
 
     def explain(self, error: BaseException) -> str:
         """Return how the machines' files have caused the job's failure, or an empty string."""
         exists = {path: os.path.exists(path) for path in _paths_in(self._network.failure)}
+        written = self._written_beside(exists)
         for channel in self._channels.values():
-            channel.post([exists, self._listings])
+            channel.post([exists, self._listings, written])
         is_mismatch = isinstance(error, MismatchError)
         if not (exists or is_mismatch):
             return ""
         this_machine = self._network.machine_name(self._network.machine)
-        for machine, (exists_there, listings) in self._receive().items():
+        for machine, (exists_there, listings, written_there) in self._receive().items():
             other_machine = self._network.machine_name(machine)
-            for path, is_here in exists.items():
-                if exists_there.get(path, is_here) != is_here:
-                    has, lacks = (
-                        (this_machine, other_machine) if is_here else (other_machine, this_machine)
-                    )
-                    return f"{path} exists on {has}, but not on {lacks}. {_REMEDIES}"
+            unequal = [path for path in exists if exists_there.get(path) == (not exists[path])]
+            sizes = written | written_there
+            unequal += sorted(written.keys() ^ written_there.keys(), key=lambda path: -sizes[path])
+            if unequal:
+                path = unequal[0]
+                is_here = exists.get(path, path in written)
+                has, lacks = (
+                    (this_machine, other_machine) if is_here else (other_machine, this_machine)
+                )
+                return f"{path} exists on {has}, but not on {lacks}. {_REMEDIES}"
             for key, (directory, count) in reversed(self._listings.items()):
                 _, other_count = listings.get(key, (directory, count))
                 if is_mismatch and other_count != count:
@@ -102,6 +109,21 @@ class DiskComparison:
     def close(self) -> None:
         for channel in self._channels.values():
             channel.socket.close()
+
+    def _written_beside(self, exists: dict[str, bool]) -> dict[str, int]:
+        """Return the sizes of the weight files that this job has written beside missing files.
+
+        A loader that does not find its file may try another name, and then report only that name.
+        """
+        sizes = {}
+        for directory in {os.path.dirname(path) for path in exists if not exists[path]} - {""}:
+            with contextlib.suppress(OSError):
+                for name in self._list_directory(directory):
+                    path = os.path.join(directory, name)
+                    status = os.stat(path)
+                    if path.endswith(_WEIGHT_SUFFIXES) and status.st_mtime >= self._start_s:
+                        sizes[path] = status.st_size
+        return sizes
 
     def _note_listing(self, directory: str) -> None:
         if directory.startswith(self._ignored) or directory == tempfile.tempdir:

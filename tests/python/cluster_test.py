@@ -6,6 +6,7 @@ import functools
 import os
 import signal
 import subprocess
+import time
 from unittest import mock
 
 import pytest
@@ -414,3 +415,20 @@ def test_ranks_that_share_a_gpu_are_refused(device):
 )
 def test_the_flag_is_suggested_after_long_waits_on_a_fast_link(rounds_s, sent_gb, expected):
     assert is_limited_by_copies(Pace(100, 100, rounds_s), sent_gb * 1e9) == expected
+
+
+def recreate_the_process_group():
+    totals = []
+    for _ in range(3):
+        dist.destroy_process_group()
+        dist.init_process_group("gloo")
+        if rank() == 0:
+            time.sleep(0.3)  # so that the other ranks look for its address before it has a new one
+        total = torch.ones(1)
+        dist.all_reduce(total, group=dist.new_group())
+        totals.append(total.item())
+    return totals
+
+
+def test_a_script_may_recreate_its_process_group():
+    assert launch.run(recreate_the_process_group, (1, 1, 1), trusted("gossip")) == 3 * [[3, 3, 3]]

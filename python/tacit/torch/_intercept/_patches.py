@@ -9,6 +9,7 @@ import dataclasses
 import datetime
 import functools
 import inspect
+import itertools
 import os
 from collections.abc import Iterator
 from typing import Any, NoReturn, Protocol, cast
@@ -164,6 +165,8 @@ def _route_process_groups(training: Training) -> None:
         if hasattr(module, "init_process_group"):
             wraps(module, "init_process_group")(init_process_group)
 
+    default_groups = itertools.count()
+
     @wraps(_c10d, "_new_process_group_helper")
     def _(original: Function, *args: Any, **kwargs: Any) -> Any:
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
@@ -173,6 +176,8 @@ def _route_process_groups(training: Training) -> None:
             training.collectives.timeout_s = arguments["timeout"].total_seconds()
             training.has_begun = True
             children.allow_process_groups()
+            # A group that the script has destroyed has left its ranks' addresses in the store.
+            arguments["store"] = dist.PrefixStore(str(next(default_groups)), arguments["store"])
             if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
                 raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
         requested = _c10d.BackendConfig(arguments["backend"])

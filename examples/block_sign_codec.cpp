@@ -4,7 +4,7 @@
 #include <cmath>
 #include <cstring>
 
-class BlockSign : public tacit::extension::Codec {
+class BlockSign : public tacit::extension::StatelessCodec {
   struct Block {
     float magnitude = 0;
     std::uint32_t signs = 0;

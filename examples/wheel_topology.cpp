@@ -1,7 +1,7 @@
 // A topology: a ring whose nodes are all connected to node 0.
 #include <tacit/extension.h>
 
-class Wheel : public tacit::extension::Topology {
+class Wheel : public tacit::extension::TopologyRule {
   std::vector<tacit::extension::Link> links(int nodes, long /*round*/) const override {
     std::vector<tacit::extension::Edge> edges;
     for (int i = 1; i < nodes; ++i) {

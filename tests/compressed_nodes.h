@@ -13,7 +13,7 @@ using Vectors = std::vector<std::vector<float>>;
 
 class CompressedNodes {
  public:
-  CompressedNodes(const Codec& codec, const Layout& layout, std::size_t count) : codec_(codec) {
+  CompressedNodes(const CodecConfig& codec, const Layout& layout, std::size_t count) : codec_(codec) {
     for (std::size_t k = 0; k < count; ++k) compressors.push_back(codec.make_compressor(layout));
     messages.resize(count);
     if (codec.needs_error_feedback) residuals.assign(count, std::vector<float>(layout.size()));
@@ -75,7 +75,7 @@ class CompressedNodes {
     return result;
   }
 
-  const Codec& codec_;
+  const CodecConfig& codec_;
 };
 
 }  // namespace tacit::test

@@ -1,4 +1,4 @@
-// Returns the message of the Error that `action` throws, or "no error".
+// Returns the message of the RuntimeError that `action` throws, or "no error".
 #pragma once
 
 #include <string>
@@ -11,7 +11,7 @@ template <class Action>
 std::string error_of(const Action& action) {
   try {
     static_cast<void>(action());
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return error.what();
   }
   return "no error";

@@ -47,7 +47,7 @@ Buffer buffer(std::vector<float>& values) {
 // Uses the same batches and updates as `tacit run`.
 void train(const std::string& name, Backend& backend) {
   const Recipe recipe = parse_recipe(shortened_recipe(name));
-  const Method method = make_method(recipe);
+  const MethodConfig method = make_method(recipe);
   const auto task = make_task(exact_task);
   LoopSettings settings{name,
                         recipe,
@@ -90,7 +90,7 @@ int main() {
     for (const std::string& name : tacit::test::recipe_names()) {
       try {
         tacit::test::train(name, *backend);
-      } catch (const tacit::Error& error) {
+      } catch (const tacit::RuntimeError& error) {
         fmt::print("{}: {}\n", name, error.what());
       }
     }

@@ -99,10 +99,10 @@ RunResult run_case(const RunCase& config, const Observer& observer, StopFlag* st
 }
 
 RunResult run_case_on(Backend& backend, const RunCase& config, const Observer& observer, StopFlag* stop) {
-  const Method method = make_method(parse_recipe(config.recipe));
+  const MethodConfig method = make_method(parse_recipe(config.recipe));
   const auto task = make_task(config.task);
   const auto work = task->shard(backend.nodes(), Key(static_cast<std::uint64_t>(method.recipe.seed)));
-  Run run(method, *task, *work, backend);
+  TaskRun run(method, *task, *work, backend);
   run.options = {.steps = config.steps, .log_every = config.log_every};
   run.options.output_dir = config.output_dir;
   run.options.resume = config.resume;

@@ -115,11 +115,11 @@ class Job {
 // Returns a port that is currently unused.
 int free_port();
 
-// Returns the message of the Error that `action` throws, or an empty string.
+// Returns the message of the RuntimeError that `action` throws, or an empty string.
 inline std::string error_or_empty(const std::function<void()>& action) {
   try {
     action();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return error.what();
   }
   return "";

@@ -201,6 +201,6 @@ int main(int argc, char** argv) {
     return tacit::cli::run_program(argc, argv);
   } catch (const std::exception& error) {
     fmt::print(stderr, "tacit-bench: {}\n", error.what());
-    return dynamic_cast<const tacit::Error*>(&error) != nullptr ? 2 : 1;
+    return dynamic_cast<const tacit::RuntimeError*>(&error) != nullptr ? 2 : 1;
   }
 }

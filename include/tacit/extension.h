@@ -114,9 +114,9 @@ struct Edge {
 };
 
 // Defines which nodes gossip.
-class Topology {
+class TopologyRule {
  public:
-  virtual ~Topology() = default;
+  virtual ~TopologyRule() = default;
   // Returns the number of rounds after which W repeats.
   [[nodiscard]] virtual long rounds(int /*nodes*/) const { return 1; }
   // Returns W's entries outside its diagonal, for at least two nodes. The diagonal makes each column sum to
@@ -146,7 +146,7 @@ inline std::vector<Link> metropolis(int nodes, const std::vector<Edge>& edges) {
 
 // Compresses gradients, updates or gossip. A vector may be the whole model or a slice of any size. Nodes
 // share the object, possibly on several threads.
-class Codec {
+class StatelessCodec {
  public:
   // The compression error of earlier messages, and the factor that applies to it in each round.
   struct Feedback {
@@ -154,7 +154,7 @@ class Codec {
     float decay;
   };
 
-  virtual ~Codec() = default;
+  virtual ~StatelessCodec() = default;
   // Returns whether the codec needs error feedback. An unbiased one is right on average over the seeds.
   [[nodiscard]] virtual bool is_biased() const { return true; }
   [[nodiscard]] virtual std::size_t message_bytes(std::size_t elements) const = 0;
@@ -178,8 +178,8 @@ class Codec {
 struct Factory {
   int abi = TACIT_ABI;
   PeriodRule* (*period_rule)(Arguments&) = nullptr;
-  Topology* (*topology)(Arguments&) = nullptr;
-  Codec* (*codec)(Arguments&) = nullptr;
+  TopologyRule* (*topology)(Arguments&) = nullptr;
+  StatelessCodec* (*codec)(Arguments&) = nullptr;
 };
 
 template <class Interface, class Class>
@@ -195,10 +195,10 @@ template <class Class>
 constexpr Factory factory_of() {
   if constexpr (std::is_base_of_v<PeriodRule, Class>) {
     return {.period_rule = create<PeriodRule, Class>};
-  } else if constexpr (std::is_base_of_v<Topology, Class>) {
-    return {.topology = create<Topology, Class>};
+  } else if constexpr (std::is_base_of_v<TopologyRule, Class>) {
+    return {.topology = create<TopologyRule, Class>};
   } else {
-    return {.codec = create<Codec, Class>};
+    return {.codec = create<StatelessCodec, Class>};
   }
 }
 

@@ -102,7 +102,7 @@ class Topology : public Spec<Topology> {
   static Topology complete() { return Topology("complete"); }
   static Topology random(int degree) { return Topology("random").with("degree", degree); }
   // Gives your own class a name in this process, and returns it.
-  template <std::derived_from<extension::Topology> Class>
+  template <std::derived_from<extension::TopologyRule> Class>
   static Topology of(const std::string& name) {
     return add<Class>(name);
   }
@@ -145,7 +145,7 @@ class Codec : public Spec<Codec> {
   static Codec qsgd(int bits) { return Codec("qsgd").with("bits", bits); }
   static Codec topk(double density) { return Codec("topk").with("density", density); }
   static Codec powersgd(int rank) { return Codec("powersgd").with("rank", rank); }
-  template <std::derived_from<extension::Codec> Class>
+  template <std::derived_from<extension::StatelessCodec> Class>
   static Codec of(const std::string& name) {
     return add<Class>(name);
   }

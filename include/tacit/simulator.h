@@ -74,16 +74,16 @@ inline std::vector<Record> simulate(const Method& method, const Objective& objec
       return call(user, [&](Caller& own) { own.records.push_back(*record); });
     }
   };
-  struct Backend : Spec<Backend> {
+  struct SimulatorSpec : Spec<SimulatorSpec> {
     using Spec::Spec;
   };
 
   Caller caller{objective, parameters.size()};
-  const Backend backend = Backend("sim")
-                              .with("nodes", options.nodes)
-                              .with("gbit_per_s", options.gbit_per_s)
-                              .with("latency_us", options.latency_us)
-                              .with("step_ms", options.step_ms);
+  const SimulatorSpec backend = SimulatorSpec("sim")
+                                    .with("nodes", options.nodes)
+                                    .with("gbit_per_s", options.gbit_per_s)
+                                    .with("latency_us", options.latency_us)
+                                    .with("step_ms", options.step_ms);
   const tacit_simulation simulation{
       .method = method.text().c_str(),
       .optimizer = options.optimizer.empty() ? nullptr : options.optimizer.c_str(),

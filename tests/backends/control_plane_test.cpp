@@ -176,7 +176,7 @@ class Process {
     if (phase_ == Phase::exited || phase_ == Phase::leaving || stall_timer_) return;
     try {
       if (phase_ == Phase::training) {
-        if (const auto failure = members_.failure()) throw Error(*failure);
+        if (const auto failure = members_.failure()) throw RuntimeError(*failure);
         if (members_.has_pending_change()) throw MembershipChanged();
         if (should_finish_) {
           phase_ = Phase::finishing;
@@ -194,7 +194,7 @@ class Process {
       leave("");
     } catch (const MembershipChanged&) {
       apply_membership_change();
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       leave(error.what());
     }
   }

@@ -65,7 +65,7 @@ TEST(Frame, RejectsAnyFlippedBit) {
   Header header = serialize(example());
   for (std::size_t bit = 0; bit < 8 * header_bytes; ++bit) {
     header[bit / 8] ^= std::byte(1U << (bit % 8));
-    EXPECT_THROW(read_frame(header), Error) << bit;
+    EXPECT_THROW(read_frame(header), RuntimeError) << bit;
     header[bit / 8] ^= std::byte(1U << (bit % 8));
   }
 }

@@ -15,7 +15,7 @@ class Rejected : public testing::TestWithParam<LaunchCase> {};
 std::string error_message(const LaunchCase& launch, bool needs_master) {
   try {
     return "accepted: " + describe_identity(launch, needs_master);
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return error.what();
   }
 }

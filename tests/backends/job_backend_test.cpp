@@ -28,7 +28,7 @@ std::vector<std::string> errors_of(const std::function<void(JobBackend&)>& body,
       try {
         JobBackend backend({job.get(), rank, {0, 1, 2}, "group"}, timeout_s);
         body(backend);
-      } catch (const Error& error) {
+      } catch (const RuntimeError& error) {
         errors[static_cast<std::size_t>(rank)] = error.what();
       }
       finished.arrive_and_wait();

@@ -193,7 +193,7 @@ std::string listen_error(TestListener& server, const std::string& address, int f
     Listener listener(server.loop(), {server.secret()}, policy);
     try {
       listener.open(address, first, count);
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       text = error.what();
     }
   });

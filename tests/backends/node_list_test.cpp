@@ -32,7 +32,7 @@ TEST(NodeList, RejectsMalformedLists) {
   for (const char* malformed :
        {"", "a,", "a[", "a]", "a[]", "a[3-1]", "a[x]", "a[1-]", "a[-1]", "a[1-2", "a[1--2]", "a[[1-2]]",
         "a[0-2000000]", "a[0-9999]b[0-9999]", "a[99999999999]"}) {
-    EXPECT_THROW(expand_nodes(malformed), Error) << malformed;
+    EXPECT_THROW(expand_nodes(malformed), RuntimeError) << malformed;
   }
 }
 
@@ -40,7 +40,7 @@ TEST(NodeList, CountsTasksPerNode) {
   EXPECT_THAT(expand_counts("2(x3),1"), ElementsAre(2, 2, 2, 1));
   EXPECT_THAT(expand_counts("4"), ElementsAre(4));
   for (const char* malformed : {"", "x3", "2(x", "2(x3", "2(3)", "2(x9999999)"}) {
-    EXPECT_THROW(expand_counts(malformed), Error) << malformed;
+    EXPECT_THROW(expand_counts(malformed), RuntimeError) << malformed;
   }
 }
 

@@ -75,7 +75,7 @@ TEST(ProcessEngine, TimeoutReportsThePeerAndBytesReceived) {
     const auto run = [&] {
       backend.run([&](Engine& engine) { return std::make_unique<SingleRound>(engine, use_all_reduce); });
     };
-    EXPECT_THROW(run(), Error);
+    EXPECT_THROW(run(), RuntimeError);
     EXPECT_THAT(backend.errors[2], testing::HasSubstr("at step 17 waiting for rank 1"));
     EXPECT_THAT(backend.errors[2],
                 testing::HasSubstr(use_all_reduce ? "(average, phase 0" : "(gossip, phase 0"));

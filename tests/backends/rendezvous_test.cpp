@@ -64,7 +64,7 @@ TEST(Rendezvous, WaitsUntilRankZeroHasClosedThePreviousJob) {
           backend.run(averaging(3));
           if (rank == 1) return;
           if (first_fails) {
-            EXPECT_THROW(backend.run(averaging(3)), Error);
+            EXPECT_THROW(backend.run(averaging(3)), RuntimeError);
           }
           std::this_thread::sleep_for(std::chrono::milliseconds(300));
         };

@@ -178,8 +178,8 @@ TEST_F(Mirrors, ResumeAnInterruptedDownload) {
     sink("abcd");
     fail("lost");
   };
-  EXPECT_THROW(mirror_.receive(file, interrupted), Error);
-  EXPECT_THROW(mirror_.commit({{file}, {}}), Error);
+  EXPECT_THROW(mirror_.receive(file, interrupted), RuntimeError);
+  EXPECT_THROW(mirror_.commit({{file}, {}}), RuntimeError);
   EXPECT_EQ(restored(), "old");
   update({file});
   EXPECT_EQ(downloaded_, "oldef");
@@ -206,7 +206,7 @@ TEST_F(Mirrors, DropOnlyThePreviousCheckpointForSpace) {
   EXPECT_FALSE(mirror_.checkpoint(Mirror::Version::previous));
   EXPECT_EQ(restored(), "2");
   mirror_.retire_latest();
-  EXPECT_THROW(update({huge}), Error);
+  EXPECT_THROW(update({huge}), RuntimeError);
   EXPECT_TRUE(mirror_.checkpoint(Mirror::Version::previous)) << "it is the only one";
 }
 
@@ -234,7 +234,7 @@ TEST_F(Mirrors, APeerCannotWriteOutsideTheSharedPath) {
                                          {path_as_digest},
                                          {setuid}};
   for (const Manifest& attack : attacks) {
-    EXPECT_THROW(install(attack), Error) << attack.front().name;
+    EXPECT_THROW(install(attack), RuntimeError) << attack.front().name;
     EXPECT_TRUE(std::filesystem::is_empty(outside)) << attack.front().name;
   }
 }

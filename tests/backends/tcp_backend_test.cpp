@@ -266,7 +266,7 @@ TEST(TcpBackend, DetectsRanksThatRunDifferentPrograms) {
 TEST(TcpBackend, RejectsFurtherUseAfterAFailure) {
   const Ranks ranks(2);
   EXPECT_THAT(ranks.run([](Backend& backend) {
-    EXPECT_THROW(backend.rendezvous({{"rank", fmt::format("{}", backend.first_rank())}}), Error);
+    EXPECT_THROW(backend.rendezvous({{"rank", fmt::format("{}", backend.first_rank())}}), RuntimeError);
     backend.run(averaging(1));
   }),
               Each(HasSubstr("`rank` is 0 on rank 0")));

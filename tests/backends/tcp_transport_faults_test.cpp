@@ -34,7 +34,7 @@ std::string wait_error(test::Rank& rank) {
   try {
     if (rank.wait()) return "no error";
     return "timeout";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_LT(std::chrono::steady_clock::now() - begin, std::chrono::seconds(10));
     return error.what();
   }

@@ -15,7 +15,7 @@ struct AllTypes {
   bool fast;
   std::string path, mode;
   std::vector<double> marks;
-  Spec then;
+  ParsedSpec then;
 };
 
 AllTypes read(Args& args) {
@@ -116,7 +116,7 @@ TEST(Args, RejectsArgumentsIfThereAreNoParameters) {
   try {
     args.reject_unused();
     FAIL();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_STREQ(error.what(), "never: takes no parameters, got x");
   }
 }

@@ -24,8 +24,8 @@ class SpecGenerator {
  public:
   explicit SpecGenerator(std::uint64_t seed) : key_(Key{99}.at(seed)) {}
 
-  Spec spec(int depth) {
-    Spec result{word(), {}};
+  ParsedSpec spec(int depth) {
+    ParsedSpec result{word(), {}};
     const std::uint64_t positional = below(3), named = below(3);
     for (std::uint64_t i = 0; i < positional; ++i) result.args.push_back({"", value(depth)});
     for (std::uint64_t i = 0; i < named; ++i) result.args.push_back({word(), value(depth)});
@@ -65,17 +65,17 @@ class SpecGenerator {
 };
 
 TEST(Spec, ParsesPositionalKeywordAndNestedArguments) {
-  const Spec parsed = parse_spec("warmup( 1000, then = every(16) )");
+  const ParsedSpec parsed = parse_spec("warmup( 1000, then = every(16) )");
   EXPECT_EQ(parsed.name, "warmup");
   ASSERT_EQ(parsed.args.size(), 2u);
   EXPECT_EQ(parsed.args[0].name, "");
   EXPECT_EQ(std::get<std::int64_t>(parsed.args[0].value), 1000);
   EXPECT_EQ(parsed.args[1].name, "then");
-  EXPECT_EQ(std::get<Spec>(parsed.args[1].value).name, "every");
+  EXPECT_EQ(std::get<ParsedSpec>(parsed.args[1].value).name, "every");
 }
 
 TEST(Spec, PreservesValueTypes) {
-  const Spec parsed = parse_spec("f(true, 3, 3.0, \"3\", [1, 2.5], g, +7, -.5, 1e-3, ./a/b-c.txt)");
+  const ParsedSpec parsed = parse_spec("f(true, 3, 3.0, \"3\", [1, 2.5], g, +7, -.5, 1e-3, ./a/b-c.txt)");
   const std::size_t kinds[] = {0, 1, 2, 3, 4, 5, 1, 2, 2, 5};
   ASSERT_EQ(parsed.args.size(), std::size(kinds));
   for (std::size_t i = 0; i < std::size(kinds); ++i) EXPECT_EQ(parsed.args[i].value.index(), kinds[i]) << i;
@@ -91,9 +91,9 @@ TEST(Spec, PrintsCanonicalForm) {
 
 TEST(Spec, PrintAndParseRoundTrip) {
   for (std::uint64_t seed = 0; seed < 2000; ++seed) {
-    const Spec generated = SpecGenerator(seed).spec(3);
+    const ParsedSpec generated = SpecGenerator(seed).spec(3);
     const std::string text = print(generated);
-    const Spec parsed = parse_spec(text);
+    const ParsedSpec parsed = parse_spec(text);
     ASSERT_EQ(parsed, generated) << text;
     ASSERT_EQ(print(parsed), text);
   }

@@ -22,7 +22,7 @@ TEST(HostPort, RejectsInvalidHostOrPort) {
     try {
       parse_host_port("master", text);
       ADD_FAILURE() << text;
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       EXPECT_THAT(error.what(), testing::StartsWith("master: the ")) << text;
     }
   }

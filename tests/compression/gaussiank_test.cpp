@@ -120,7 +120,7 @@ TEST(GaussianK, RejectsMalformedMessages) {
        {message_of(2, {1, 0}, {1, 1}), message_of(2, {1, 1}, {1, 1}), message_of(1, {4}, {1}),
         message_of(2, {0}, {1}), message_of(1, {0, 1}, {1, 1}), message_of(0xffffffff, {0}, {1}), Bytes(3),
         Bytes(), message_of(5, {0, 1, 2, 3, 4}, {1, 1, 1, 1, 1})}) {
-    EXPECT_THROW(compressor->decode(malformed, 1, sum), Error);
+    EXPECT_THROW(compressor->decode(malformed, 1, sum), RuntimeError);
     EXPECT_EQ(sum, std::vector<float>(4));
   }
 }

@@ -63,7 +63,7 @@ TEST(Int8, EncodesLargestFloats) {
 
 TEST(Int8, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
-    EXPECT_THROW(round_trip("int8", {1, bad, -1}), Error);
+    EXPECT_THROW(round_trip("int8", {1, bad, -1}), RuntimeError);
   }
 }
 
@@ -76,7 +76,7 @@ TEST(Int8, RejectsNegativeScaleAndOutOfRangeCode) {
   negative[3] |= std::byte{0x80};
   low[5] = std::byte{0x80};
   std::vector<float> sum(3);
-  for (const Bytes& bad : {negative, low}) EXPECT_THROW(compressor->decode(bad, 1, sum), Error);
+  for (const Bytes& bad : {negative, low}) EXPECT_THROW(compressor->decode(bad, 1, sum), RuntimeError);
   EXPECT_EQ(sum, std::vector<float>(3));
 }
 

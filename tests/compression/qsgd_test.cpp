@@ -118,7 +118,7 @@ TEST(Qsgd, ClampsNormThatOverflowsFloat) {
 
 TEST(Qsgd, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
-    EXPECT_THROW(round_trip("qsgd", {1, bad, -1}), Error);
+    EXPECT_THROW(round_trip("qsgd", {1, bad, -1}), RuntimeError);
   }
 }
 
@@ -133,7 +133,7 @@ TEST(Qsgd, RejectsNegativeNormOutOfRangeCodeAndPadding) {
     bad_padding.back() |= std::byte{0x80};  // with 8 bits, this corrupts the last code
     std::vector<float> sum(3);
     for (const Bytes& bad : {negative, low, bad_padding})
-      EXPECT_THROW(compressor->decode(bad, 1, sum), Error) << bits;
+      EXPECT_THROW(compressor->decode(bad, 1, sum), RuntimeError) << bits;
     EXPECT_NO_THROW(compressor->decode(good, 1, sum));
     EXPECT_EQ(sum, std::vector<float>(3));
   }

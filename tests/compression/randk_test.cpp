@@ -116,7 +116,7 @@ TEST(RandK, RejectsWrongMessageSize) {
   const auto compressor = codecs().make("randk(0.5)")->make_compressor(layout_of(4));
   std::vector<float> sum(4);
   for (const std::size_t size : {0, 4, 7, 9, 12})
-    EXPECT_THROW(compressor->decode(Bytes(size), 1, sum), Error);
+    EXPECT_THROW(compressor->decode(Bytes(size), 1, sum), RuntimeError);
   EXPECT_EQ(sum, std::vector<float>(4));
 }
 

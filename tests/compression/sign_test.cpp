@@ -76,7 +76,7 @@ TEST(Sign, EncodesLargestAndSmallestFloats) {
 
 TEST(Sign, DecoderRejectsNonFiniteInput) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
-    EXPECT_THROW(round_trip(layout_of({3}), {1, bad, -1}), Error);
+    EXPECT_THROW(round_trip(layout_of({3}), {1, bad, -1}), RuntimeError);
   }
 }
 
@@ -88,7 +88,8 @@ TEST(Sign, RejectsNegativeScaleAndPadding) {
   Bytes negative = good, bad_padding = good;
   negative[3] |= std::byte{0x80};
   bad_padding[4] |= std::byte{0x08};
-  for (const Bytes& bad : {negative, bad_padding}) EXPECT_THROW(compressor->decode(bad, 1, sum), Error);
+  for (const Bytes& bad : {negative, bad_padding})
+    EXPECT_THROW(compressor->decode(bad, 1, sum), RuntimeError);
   EXPECT_EQ(sum, std::vector<float>(3));
 }
 

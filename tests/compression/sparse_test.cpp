@@ -109,7 +109,7 @@ TEST(Sparse, EncodesEachSegmentLikeAMessageOfItsOwn) {
 
   const std::size_t second_scale = header_bytes + writer.format().bytes(2);
   message[second_scale + 1] = std::byte{0xff};
-  EXPECT_THROW(writer.validate(), Error);
+  EXPECT_THROW(writer.validate(), RuntimeError);
 }
 
 TEST(Sparse, ContractsAndPreservesZerosOnEveryTarget) {
@@ -171,7 +171,7 @@ TEST(Sparse, NonFiniteInputIsRejectedByTheDecoder) {
   for (const auto& edge_case : test::edge_case_vectors(3001)) {
     if (is_finite(edge_case.v)) continue;
     for (const auto& codec : {spec(0.01), spec(1)}) {
-      EXPECT_THROW(encoded(codec, edge_case.v), Error) << codec << ", " << edge_case.name;
+      EXPECT_THROW(encoded(codec, edge_case.v), RuntimeError) << codec << ", " << edge_case.name;
     }
   }
 }
@@ -183,9 +183,9 @@ TEST(Sparse, RejectsMalformedMessages) {
     compressor->decode(std::as_bytes(std::span(message)), 1, sum);
   };
   // Two groups of four elements, and so four bit planes.
-  EXPECT_THROW(decode({0, 0, 0x80, 0x3f, 2, 3, 0, 0}), Error) << "empty groups";
-  EXPECT_THROW(decode({4, 0, 0x80, 0xbf, 2, 3, 0, 0}), Error) << "negative scale";
-  EXPECT_THROW(decode({4, 0, 0x80, 0x7f, 2, 3, 0, 0}), Error) << "infinite scale";
+  EXPECT_THROW(decode({0, 0, 0x80, 0x3f, 2, 3, 0, 0}), RuntimeError) << "empty groups";
+  EXPECT_THROW(decode({4, 0, 0x80, 0xbf, 2, 3, 0, 0}), RuntimeError) << "negative scale";
+  EXPECT_THROW(decode({4, 0, 0x80, 0x7f, 2, 3, 0, 0}), RuntimeError) << "infinite scale";
   decode({4, 0, 0x80, 0x3f, 2, 3, 0, 0});
   decode({4, 0, 0x80, 0x3f, 0, 0xfd, 0, 3});  // rows and groups beyond the end
   EXPECT_EQ(sum, (Floats{1, -1, 0, 0, 0, 0, 0}));

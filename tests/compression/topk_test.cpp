@@ -181,7 +181,7 @@ TEST(TopK, AcceptsOnlyMessageSizesOfWarmupStages) {
     EXPECT_NO_THROW(compressor->decode(encoded("topk(density=0.01, warmup=10)", v, step), 1, sum));
   }
   for (const std::string other : {"topk(0.02)", "topk(0.005)", "topk(0.5)"}) {
-    EXPECT_THROW(compressor->decode(encoded(other, v), 1, sum), Error) << other;
+    EXPECT_THROW(compressor->decode(encoded(other, v), 1, sum), RuntimeError) << other;
   }
 }
 
@@ -192,7 +192,7 @@ TEST(TopK, RejectsMalformedMessages) {
        {message_of({1, 0}, {1, 1}), message_of({1, 1}, {1, 1}), message_of({0, 4}, {1, 1}),
         message_of({0, 0xffffffff}, {1, 1}), message_of({0}, {1}), message_of({0, 1, 2}, {1, 1, 1}),
         message_of({0, 1}, {1}), Bytes(17), Bytes()}) {
-    EXPECT_THROW(compressor->decode(malformed, 1, sum), Error);
+    EXPECT_THROW(compressor->decode(malformed, 1, sum), RuntimeError);
     EXPECT_EQ(sum, std::vector<float>(4));
   }
 }

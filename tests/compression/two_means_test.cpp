@@ -117,7 +117,7 @@ TEST(TwoMeans, RejectsInvalidMeansAndFractions) {
                                            {1, 1, 0, -1},
                                            {1, nan, 0, 0}}) {
     std::vector<float> sum = {1, -1};
-    EXPECT_THROW(compressor->decode(std::as_bytes(std::span(values)), 1, sum), Error);
+    EXPECT_THROW(compressor->decode(std::as_bytes(std::span(values)), 1, sum), RuntimeError);
     EXPECT_EQ(sum, (std::vector<float>{1, -1}));
   }
 }
@@ -126,7 +126,8 @@ TEST(TwoMeans, DecoderRejectsNonFiniteInput) {
   const auto codec = codecs().make("two_means");
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity(),
                           -std::numeric_limits<float>::infinity()}) {
-    EXPECT_THROW(CompressedNodes(*codec, layout_of({3}), 2).average(0, {{1, bad, -1}, {1, 2, 3}}), Error);
+    EXPECT_THROW(CompressedNodes(*codec, layout_of({3}), 2).average(0, {{1, bad, -1}, {1, 2, 3}}),
+                 RuntimeError);
   }
 }
 

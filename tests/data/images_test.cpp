@@ -38,12 +38,12 @@ TEST(Idx, RejectsSizeMismatchAndUnsupportedType) {
   const std::string good = idx({0, 0, 8, 1, 0, 0, 0, 5}, 5);
   EXPECT_NO_THROW(parse_idx(good, "x"));
   for (std::size_t size = 0; size < good.size(); ++size)
-    EXPECT_THROW(parse_idx(good.substr(0, size), "x"), Error);
-  EXPECT_THROW(parse_idx(good + "1", "x"), Error);
-  EXPECT_THROW(parse_idx(idx({0, 0, 13, 1, 0, 0, 0, 5}, 20), "x"), Error);  // floats
+    EXPECT_THROW(parse_idx(good.substr(0, size), "x"), RuntimeError);
+  EXPECT_THROW(parse_idx(good + "1", "x"), RuntimeError);
+  EXPECT_THROW(parse_idx(idx({0, 0, 13, 1, 0, 0, 0, 5}, 20), "x"), RuntimeError);  // floats
   EXPECT_THROW(
       parse_idx(idx({0, 0, 8, 3, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255}, 9), "x"),
-      Error);
+      RuntimeError);
 }
 
 // A dataset with two training images and one test image.

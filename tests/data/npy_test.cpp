@@ -43,11 +43,11 @@ TEST(Npy, RejectsSizeMismatchAndUnsupportedDtype) {
   const std::string good = npy("|u1", "(5,)", "12345");
   EXPECT_NO_THROW(parse_npy(good, "x"));
   for (std::size_t size = 0; size < good.size(); ++size)
-    EXPECT_THROW(parse_npy(good.substr(0, size), "x"), Error) << size;
-  EXPECT_THROW(parse_npy(good + "6", "x"), Error);
+    EXPECT_THROW(parse_npy(good.substr(0, size), "x"), RuntimeError) << size;
+  EXPECT_THROW(parse_npy(good + "6", "x"), RuntimeError);
   EXPECT_THAT(failure([] { parse_npy(npy("<f4", "(1,)", "1234"), "x.npy"); }),
               HasSubstr("x.npy has dtype '<f4'"));
-  EXPECT_THROW(parse_npy(npy("|u1", "(9999999999, 9999999999)", "12345"), "x"), Error);
+  EXPECT_THROW(parse_npy(npy("|u1", "(9999999999, 9999999999)", "12345"), "x"), RuntimeError);
 }
 
 class ArrayFiles : public testing::Test {

@@ -44,7 +44,7 @@ TEST(Adpsgd, RecordingConsensusDoesNotChangeResults) {
   MemorySink curve;
   Sink* sinks[] = {&curve};
   const StopFlag stop;
-  tacit::Run(workload, "plain", recipe, options).train(sinks, stop);
+  tacit::TaskRun(workload, "plain", recipe, options).train(sinks, stop);
   EXPECT_EQ(curve.records().back().error, small().panel().rows[1].runs[0].records.back().error);
 }
 

@@ -60,7 +60,7 @@ TEST(Formulas, ReportSyntaxErrors) {
     try {
       experiments::parse_formula(text);
       ADD_FAILURE() << text;
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       EXPECT_THAT(error.what(), HasSubstr(part));
     }
   }
@@ -144,7 +144,7 @@ TEST(Experiments, RejectsReplicaEvaluationWithoutATestSet) {
       "a.toml");
   const experiments::ExperimentOptions options;
   experiments::ResultPanel panel = make_panels(experiment, options).front();
-  EXPECT_THAT([&] { prepare(panel); }, testing::ThrowsMessage<Error>(testing::HasSubstr("test set")));
+  EXPECT_THAT([&] { prepare(panel); }, testing::ThrowsMessage<RuntimeError>(testing::HasSubstr("test set")));
 }
 
 TEST(Experiments, TunesRowsWithDifferentGridsSeparately) {

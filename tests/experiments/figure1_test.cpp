@@ -92,7 +92,7 @@ TEST(Figure1, RunsFourMethodsOnSameData) {
 }
 
 TEST(Figure1, RejectsUnknownVariant) {
-  EXPECT_THROW(ExperimentRun("figure1", {.part = "rign"}), Error);
+  EXPECT_THROW(ExperimentRun("figure1", {.part = "rign"}), RuntimeError);
 }
 
 TEST(Table5, RatioMatchesPaperFormula) {

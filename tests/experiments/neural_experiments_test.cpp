@@ -76,7 +76,7 @@ TEST(NeuralExperiments, SelectUnnamedPartByTitle) {
 
 TEST(NeuralExperiments, RejectEmptyDataDirectory) {
   const TempDirectory directory;
-  EXPECT_THROW(experiments::data_spec("images", {.data = directory.path().string()}), Error);
+  EXPECT_THROW(experiments::data_spec("images", {.data = directory.path().string()}), RuntimeError);
 }
 
 TEST(NeuralExperiments, PrintPaperValuesAndWriteAllCurves) {

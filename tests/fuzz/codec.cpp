@@ -21,7 +21,7 @@ std::vector<float> finite_floats(ByteView bytes, std::size_t count) {
   return result;
 }
 
-void check_round_trip(const Codec& codec, Compressor& compressor, const std::vector<float>& v) {
+void check_round_trip(const CodecConfig& codec, Compressor& compressor, const std::vector<float>& v) {
   std::vector<float> residual(codec.needs_error_feedback ? v.size() : 0), sum(v.size());
   Bytes message;
   for (int pass = 0; pass < codec.num_passes; ++pass) {
@@ -30,7 +30,7 @@ void check_round_trip(const Codec& codec, Compressor& compressor, const std::vec
   }
   try {
     compressor.decode(message, 1, sum);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     fuzz_check(false, "an encoded message decodes");
   }
 }
@@ -40,7 +40,7 @@ void check_decode(const Compressor& compressor, ByteView message, std::size_t co
   const std::vector<float> before = sum;
   try {
     compressor.decode(message, 1, sum);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     fuzz_check(sum == before, "a rejected message leaves the output unchanged");
     throw;
   }
@@ -53,7 +53,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   return fuzz(data, size, [](std::string_view text) {
     using namespace tacit;
     static const auto cases = [] {
-      std::vector<std::pair<std::unique_ptr<Codec>, std::vector<Layout>>> all;
+      std::vector<std::pair<std::unique_ptr<CodecConfig>, std::vector<Layout>>> all;
       for (const std::string& spec : codec_cases()) all.emplace_back(codecs().make(spec), layout_cases(spec));
       return all;
     }();

@@ -144,7 +144,7 @@ void feed(Node& node, std::span<const std::byte> stream, std::size_t max_read) {
       wants = reader.advance(node);
     }
     node.end = wants == ReaderNeeds::bytes ? "more" : wants == ReaderNeeds::receive ? "a receive" : "bye";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     node.end = error.what();
     fuzz_check(!node.end.empty(), "an error has a message");
   }

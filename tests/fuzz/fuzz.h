@@ -1,4 +1,4 @@
-// Helpers for fuzz targets. Untrusted input must produce either an Error or a valid result.
+// Helpers for fuzz targets. Untrusted input must produce either a RuntimeError or a valid result.
 #pragma once
 
 #include <cstddef>
@@ -16,12 +16,12 @@ inline void fuzz_check(bool condition, const char* description) {
   std::abort();
 }
 
-// Passes the input to `read`. Throwing an Error with a message is a valid way to reject it.
+// Passes the input to `read`. Throwing a RuntimeError with a message is a valid way to reject it.
 template <class Read>
 int fuzz(const std::uint8_t* data, std::size_t size, Read read) {
   try {
     read(std::string_view(reinterpret_cast<const char*>(data), size));
-  } catch (const tacit::Error& error) {
+  } catch (const tacit::RuntimeError& error) {
     fuzz_check(*error.what() != '\0', "an error has a message");
   }
   return 0;

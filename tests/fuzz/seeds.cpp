@@ -72,7 +72,7 @@ void write_control(const Seeds& seeds) {
   seeds.write("invitation", 'j', std::string(64, 'a') + "@[::1]:29600");
 }
 
-Bytes message_of(const Codec& codec, const Layout& layout) {
+Bytes message_of(const CodecConfig& codec, const Layout& layout) {
   std::vector<float> v(layout.size());
   for (std::size_t i = 0; i < v.size(); ++i) v[i] = static_cast<float>(Key{1}.normal(i));
   const auto compressor = codec.make_compressor(layout);

@@ -39,9 +39,9 @@ TEST(Adjust, RoundsIntegerKeys) {
 
 TEST(Adjust, RejectsUnknownNames) {
   Recipe recipe;
-  EXPECT_THROW(adjust(recipe, "lrr", 1), Error);
-  EXPECT_THROW(adjust(recipe, "nothing.lr", 1), Error);
-  EXPECT_THROW(adjust(recipe, "outer.lr", 1), Error);
+  EXPECT_THROW(adjust(recipe, "lrr", 1), RuntimeError);
+  EXPECT_THROW(adjust(recipe, "nothing.lr", 1), RuntimeError);
+  EXPECT_THROW(adjust(recipe, "outer.lr", 1), RuntimeError);
 }
 
 }  // namespace

@@ -226,7 +226,7 @@ void expect_settled(ShapedLink& link, double rate, unsigned rounds) {
 // Returns the plan changes of two nodes with 0.5 s steps. A round blocks for `inline_s`.
 std::vector<PeriodStep> plans_for_codec(double inline_s) {
   constexpr double elements = 1e8, s_per_byte = 8e-8, long_step_s = 0.5;
-  const Method method = make_method(load_recipe("auto"));
+  const MethodConfig method = make_method(load_recipe("auto"));
   RoundSchedule schedule(method, {.nodes = 2});
   schedule.on_probe(
       0, {.elements = elements, .s_per_byte = s_per_byte, .step_s = long_step_s, .overlaps = true});
@@ -287,11 +287,25 @@ TEST(Auto, FollowsAModerateSpeedup) {
 }
 
 TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
-  const Method method = make_method(load_recipe("auto"));
+  const MethodConfig method = make_method(load_recipe("auto"));
   RoundSchedule schedule(method, {.nodes = 1});
   schedule.on_average(
       {.step = 0, .loss = 0, .consensus_distance = 0, .lr = 0, .times = {1e3, 1e-3, 1e-3, step_s}});
   EXPECT_EQ(schedule.at(1).due, SyncAction::gradients);
+}
+
+TEST(Auto, SendsLargeMessagesOnceANodeIsAlone) {
+  const TempDirectory directory;
+  RunCase four = run_of(link_of(300), 45), alone = run_of(link_of(300), 60);
+  four.output_dir = alone.resume = directory.path().string();
+  four.save_every = 40;
+  alone.backend = "sim(nodes=1, step_ms=20)";
+  const auto bits_per_step = [](const RunCase& test_case) {
+    const PeriodChange plan = run_logged(test_case).plans.at(0);
+    return plan.bits / static_cast<double>(plan.to);
+  };
+  EXPECT_LT(bits_per_step(four), 0.1);
+  EXPECT_EQ(bits_per_step(alone), 0.5);
 }
 
 TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {
@@ -320,7 +334,7 @@ TEST(Auto, ScattersWithoutWaitingIfThereAreManyNodes) {
 TEST(Auto, BeginsBlockingRoundsOnASlowLinkWithLargerMessages) {
   Recipe recipe = load_recipe("auto");
   recipe.schedule = parse_spec("auto(blocking=true)");
-  const Method method = make_method(recipe);
+  const MethodConfig method = make_method(recipe);
   RoundSchedule schedule(method, {.nodes = 4});
   schedule.on_probe(0, {.elements = 124e6, .s_per_byte = 8 / 10e6, .step_s = 0.2, .overlaps = true});
   for (long step = 0; step < 110; ++step) {
@@ -331,7 +345,7 @@ TEST(Auto, BeginsBlockingRoundsOnASlowLinkWithLargerMessages) {
 }
 
 TEST(Auto, KeepsPeriodAndDensityAsNodesAreAdded) {
-  const Method method = make_method(load_recipe("auto"));
+  const MethodConfig method = make_method(load_recipe("auto"));
   for (const int nodes : {16, 64, 256}) {
     RoundSchedule schedule(method, {.nodes = nodes});
     schedule.on_probe(0, {.elements = 124e6, .s_per_byte = 8 / 100e6, .step_s = 0.2, .overlaps = true});
@@ -492,7 +506,7 @@ TEST(Auto, LengthensThePeriodIfCompressionIsSlow) {
 // A membership change may abort the exact average. Compressing the distance from the old shared model would
 // lose the progress.
 TEST(Auto, RepeatsAnExactAverageUntilOneCompletes) {
-  const Method method = make_method(load_recipe("auto"));
+  const MethodConfig method = make_method(load_recipe("auto"));
   RoundSchedule schedule(method, {.nodes = 4});
   EXPECT_EQ(schedule.at(0).due, SyncAction::gradients);
   schedule.on_probe(1, {.elements = 1e6, .s_per_byte = 1e-6, .step_s = 0.01, .overlaps = true});
@@ -510,7 +524,8 @@ TEST(Auto, RejectsSettingsThatItCannotAdapt) {
                                    {"merge", "0.5"}}) {
     Recipe recipe = load_recipe("auto");
     set(recipe, key, value);
-    EXPECT_THAT([&] { run_case({print(recipe)}); }, ThrowsMessage<Error>(HasSubstr("requires"))) << key;
+    EXPECT_THAT([&] { run_case({print(recipe)}); }, ThrowsMessage<RuntimeError>(HasSubstr("requires")))
+        << key;
   }
 }
 

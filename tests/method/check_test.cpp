@@ -18,7 +18,7 @@ using testing::IsEmpty;
 using testing::Not;
 
 std::vector<std::string> warnings_for(const std::string& recipe, int nodes = 8) {
-  const Method method = make_method(parse_recipe(recipe));
+  const MethodConfig method = make_method(parse_recipe(recipe));
   return check(method, tasks().make("quadratic(dim=4)")->traits(), nodes);
 }
 
@@ -39,8 +39,8 @@ TEST(Check, RejectsInvalidCombinationsAndSuggestsAFix) {
 }
 
 TEST(Check, RejectsAdaptiveScheduleWithStackedTrials) {
-  const Method method = make_method(parse_recipe("schedule = \"aga\""));
-  EXPECT_THROW(check(method, tasks().make("logistic(trials=2)")->traits(), 8), Error);
+  const MethodConfig method = make_method(parse_recipe("schedule = \"aga\""));
+  EXPECT_THROW(check(method, tasks().make("logistic(trials=2)")->traits(), 8), RuntimeError);
   EXPECT_NO_THROW(check(method, tasks().make("logistic(trials=1)")->traits(), 8));
 }
 
@@ -158,7 +158,7 @@ TEST(Check, WarnsAboutConflictingPolicies) {
 }
 
 TEST(Check, WarnsAboutCorrectionsOnIidData) {
-  const Method method = make_method(parse_recipe("topology = \"ring\"\ncorrection = \"tracking\""));
+  const MethodConfig method = make_method(parse_recipe("topology = \"ring\"\ncorrection = \"tracking\""));
   EXPECT_THAT(check(method, tasks().make("quadratic(heterogeneity=0)")->traits(), 8),
               Contains(HasSubstr("no benefit")));
   EXPECT_THAT(check(method, tasks().make("mlp(iid_fraction=0)")->traits(), 8), IsEmpty());
@@ -166,11 +166,11 @@ TEST(Check, WarnsAboutCorrectionsOnIidData) {
 
 TEST(Run, WarnsIfEveryLogRecordFallsOnAnAverage) {
   const auto warnings = [](long log_every) {
-    const Method method = make_method(parse_recipe("schedule = \"every(4)\""));
+    const MethodConfig method = make_method(parse_recipe("schedule = \"every(4)\""));
     const auto task = tasks().make("quadratic(dim=4)");
     const auto backend = backends().make("sim(nodes=4)");
     const auto work = task->shard(4, Key(0));
-    tacit::Run run(method, *task, *work, *backend);
+    tacit::TaskRun run(method, *task, *work, *backend);
     run.set_options({.steps = 20, .log_every = log_every});
     return run.info.warnings;
   };

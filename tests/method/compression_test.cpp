@@ -212,12 +212,12 @@ class Listener final : public Sink {
 };
 
 TEST(AdaptiveSchedules, ReportEveryChangeOnceWithItsReason) {
-  const Method method =
+  const MethodConfig method =
       make_method(parse_recipe("schedule = \"aga(initial_period=3, exponent=4)\"\ninner = \"sgd(lr=0.02)\""));
   const auto task = tasks().make("quadratic(dim=10)");
   const auto backend = backends().make("sim(nodes=3)");
   const auto work = task->shard(3, Key(0));
-  tacit::Run run(method, *task, *work, *backend);
+  tacit::TaskRun run(method, *task, *work, *backend);
   run.options.steps = 200;
   Listener listener;
   Sink* sinks[] = {&listener};

@@ -86,7 +86,7 @@ class ShapedLink {
 
   const Settings settings_;
   std::mt19937 random_;
-  const Method method_ = make_method(load_recipe("auto"));
+  const MethodConfig method_ = make_method(load_recipe("auto"));
   RoundSchedule schedule_{method_, {.nodes = nodes}};
   std::array<Node, nodes> nodes_;
   std::array<RoundTimes, 2> unreported_;

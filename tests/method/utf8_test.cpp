@@ -34,7 +34,7 @@ void expect_error(const char* toml, const char* message) {
   try {
     (void)parse_recipe(toml, "mine.toml");
     ADD_FAILURE() << "accepted " << toml;
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_STREQ(error.what(), message);
   }
 }

@@ -42,7 +42,7 @@ int main(int argc, char** argv) {
     MPI_Finalize();
     try {
       backend->run(make);
-    } catch (const tacit::Error& error) {
+    } catch (const tacit::RuntimeError& error) {
       fmt::print("{}\n", error.what());
       return 0;
     }

@@ -25,7 +25,7 @@ const OperationCost& operation(const NetworkProfile& profile, const std::string&
   for (const OperationCost& item : profile.operations) {
     if (item.name == name) return item;
   }
-  throw Error("not measured: " + name);
+  throw RuntimeError("not measured: " + name);
 }
 
 TEST(NetworkBenchmark, RecoversSimulatedLinkParameters) {
@@ -101,7 +101,7 @@ TEST(NetworkBenchmark, RejectsUnsupportedNamedTopology) {
   NetworkBenchmarkSettings settings;
   settings.topologies = {"hypercube"};
   settings.max_bytes = 64;
-  EXPECT_THROW(run_benchmark("threads(nodes=3)", settings), Error);
+  EXPECT_THROW(run_benchmark("threads(nodes=3)", settings), RuntimeError);
 }
 
 TEST(NetworkBenchmark, FitsLineAcrossOrdersOfMagnitude) {

@@ -34,7 +34,7 @@ std::string error_message(const nlohmann::ordered_json& document) {
   try {
     (void)to_network_model(read_back(document));
     return "none";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return error.what();
   }
 }
@@ -80,7 +80,7 @@ TEST(NetworkProfileFile, ErrorNamesInvalidField) {
   bad["hosts"] = "many";
   EXPECT_THAT(error_message(bad), HasSubstr("hosts must be a list"));
   EXPECT_THAT(error_message(benchmark_json("sim(nodes=1)")), HasSubstr("at least two"));
-  EXPECT_THROW((void)read_network_profile("/nowhere/net.json"), Error);
+  EXPECT_THROW((void)read_network_profile("/nowhere/net.json"), RuntimeError);
 }
 
 }  // namespace

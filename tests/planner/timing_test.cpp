@@ -34,7 +34,7 @@ TEST_P(Timings, PredictionMatchesSimulatedRun) {
     const RunResult result = run_case({recipe, task, backend, steps, steps});
     const Timing predicted = predict_timing(recipe, task, backend, steps);
     // Variable-size messages and adaptive periods are only approximated.
-    const Method method = make_method(parse_recipe(recipe));
+    const MethodConfig method = make_method(parse_recipe(recipe));
     const bool varies = method.gradients->has_variable_size || method.codec->has_variable_size ||
                         method.global_codec->has_variable_size;
     const bool adapts = method.schedule->is_adaptive && !method.schedule->wants_times;
@@ -84,7 +84,7 @@ TEST(Timing, ChargesTheSameCodecTimesAsSimulatedRun) {
 }
 
 TEST(Timing, OverlapsBucketsWithBackwardPass) {
-  const Method method = make_method(parse_recipe("gradients = \"bf16(bucket=0.1)\""));
+  const MethodConfig method = make_method(parse_recipe("gradients = \"bf16(bucket=0.1)\""));
   const Layout layout = tasks().make("quadratic(dim=1000000)")->layout();
   Cluster cluster{parse_sim("sim(nodes=4, gbit_per_s=1, latency_us=0, step_ms=100, copy_gb_per_s=0)")};
   const double sent_s = 1.5 * 2e6 * 8e-9;  // 24 ms

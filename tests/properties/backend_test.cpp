@@ -42,10 +42,10 @@ TEST_P(EveryRecipe, IsBitwiseIdenticalAcrossBackends) {
 
 TEST_P(EveryRecipe, EqualsPlainTrainingOnOneNode) {
   const Recipe recipe = parse_recipe(shortened_recipe(GetParam()));
-  const Method method = make_method(recipe);
+  const MethodConfig method = make_method(recipe);
   if (recipe.group_size > 1 || method.outer->num_buffers > 0)
     GTEST_SKIP() << "an outer optimizer also affects a single node";
-  for (const Codec* codec : {method.gradients.get(), method.codec.get(), method.global_codec.get()}) {
+  for (const CodecConfig* codec : {method.gradients.get(), method.codec.get(), method.global_codec.get()}) {
     if (codec->element_type != DType::float32) GTEST_SKIP() << "a lossy codec also affects a single node";
   }
   const std::string task = "quadratic(dim=37, noise=0.3)";
@@ -98,7 +98,7 @@ TEST(SimBackend, MissingMessageErrorNamesNodesAndRound) {
   try {
     backend->run(make);
     FAIL() << "expected an error for the missing message";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_THAT(error.what(), testing::AllOf(testing::HasSubstr("node 0"), testing::HasSubstr("step 17"),
                                              testing::HasSubstr("node 2"), testing::HasSubstr("gossip")));
   }
@@ -151,7 +151,7 @@ TEST(ThreadsBackend, AllStopAndReportFailedNode) {
   try {
     backend->run(make);
     FAIL() << "expected the failure to propagate";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_THAT(error.what(), testing::HasSubstr("node 1: the disk is full"));
   }
 }
@@ -170,7 +170,7 @@ TEST(ThreadsBackend, TimeoutErrorNamesMissingNode) {
   try {
     backend->run(make);
     FAIL() << "expected a timeout";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_THAT(error.what(), testing::AllOf(testing::HasSubstr("node 0"), testing::HasSubstr("step 5"),
                                              testing::HasSubstr("node 1")));
   }

@@ -77,7 +77,7 @@ void for_every_codec(Body body) {
 
 // Two nodes after one average, a message from that round, and a vector to decode into.
 struct AveragedPair {
-  AveragedPair(const Codec& codec, const Layout& layout) : nodes(codec, layout, 2) {
+  AveragedPair(const CodecConfig& codec, const Layout& layout) : nodes(codec, layout, 2) {
     const Vectors vectors = random_pair(11, layout.size());
     nodes.average(3, vectors);
     message = codec.is_summable ? nodes.mean : nodes.messages[1];
@@ -95,14 +95,14 @@ struct AveragedPair {
 };
 
 TEST(Codecs, DecodingWithZeroWeightIsNoOp) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     const AveragedPair result(codec, layout);
     EXPECT_EQ(result.decode(result.message, 0), result.before);
   });
 }
 
 TEST(Codecs, DecodingIsLinearInWeight) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     const AveragedPair result(codec, layout);
     const std::vector<float> once = result.decode(result.message, 1),
                              thrice = result.decode(result.message, 3);
@@ -126,7 +126,7 @@ TEST(Codecs, LosslessCodecsRoundTripBitwise) {
 }
 
 TEST(Codecs, CastCodecsEqualElementwiseRounding) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     if (!codec.element_type) return;
     CompressedNodes node(codec, layout, 1);
     std::vector<float> v = random_vector(11, layout.size());
@@ -138,7 +138,7 @@ TEST(Codecs, CastCodecsEqualElementwiseRounding) {
 }
 
 TEST(Codecs, AreDeterministic) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     CompressedNodes first(codec, layout, 2), other(codec, layout, 2);
     for (long step = 0; step < 3; ++step) {
       const Vectors vectors = random_pair(std::uint64_t(step), layout.size());
@@ -150,7 +150,7 @@ TEST(Codecs, AreDeterministic) {
 }
 
 TEST(Codecs, MessagesHaveDeclaredSize) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     if (codec.has_variable_size) return;
     CompressedNodes nodes(codec, layout, 2);
     for (long step = 0; step < 3; ++step) {
@@ -161,21 +161,21 @@ TEST(Codecs, MessagesHaveDeclaredSize) {
 }
 
 TEST(Codecs, RejectTruncatedAndExtendedMessages) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     const AveragedPair result(codec, layout);
     std::vector<float> sum = result.before;
     for (std::size_t size = 0; size <= result.message.size() + 9; ++size) {
       if (size == result.message.size()) continue;
       Bytes other(size);  // a separate allocation, so that the sanitizer detects overreads
       std::copy_n(result.message.begin(), std::min(size, result.message.size()), other.begin());
-      EXPECT_THROW(result.nodes.compressors[0]->decode(other, 1, sum), Error) << size << " bytes";
+      EXPECT_THROW(result.nodes.compressors[0]->decode(other, 1, sum), RuntimeError) << size << " bytes";
     }
     EXPECT_EQ(sum, result.before) << "a rejected message must not modify the output";
   });
 }
 
 TEST(Codecs, HandleCorruptMessagesSafely) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     const AveragedPair result(codec, layout);
     for (std::uint64_t trial = 0; trial < 200; ++trial) {
       const Key key = Key{1}.at(trial);
@@ -186,7 +186,7 @@ TEST(Codecs, HandleCorruptMessagesSafely) {
       std::vector<float> sum = result.before;
       try {
         result.nodes.compressors[0]->decode(corrupted, 1, sum);
-      } catch (const Error&) {
+      } catch (const RuntimeError&) {
         EXPECT_EQ(sum, result.before);
       }
     }
@@ -194,7 +194,7 @@ TEST(Codecs, HandleCorruptMessagesSafely) {
 }
 
 TEST(Codecs, ResidualIsCompressionError) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     if (!codec.needs_error_feedback) return;
     CompressedNodes nodes(codec, layout, 2);
     for (long step = 0; step < 4; ++step) {
@@ -211,7 +211,7 @@ TEST(Codecs, ResidualIsCompressionError) {
 }
 
 TEST(Codecs, AveragePlusMeanResidualIsTrueMean) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     if (!codec.needs_error_feedback) return;
     CompressedNodes nodes(codec, layout, 2);
     const Vectors input = random_pair(11, layout.size());
@@ -225,7 +225,7 @@ TEST(Codecs, AveragePlusMeanResidualIsTrueMean) {
 }
 
 TEST(Codecs, ZerosDecodeToZeros) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     CompressedNodes nodes(codec, layout, 2);
     nodes.average(0, random_pair(11, layout.size()), 0);
     const std::vector<float> zeros(layout.size());
@@ -236,20 +236,20 @@ TEST(Codecs, ZerosDecodeToZeros) {
 
 TEST(Codecs, NonFiniteInputDoesNotCrash) {
   for (const float bad : {std::numeric_limits<float>::quiet_NaN(), std::numeric_limits<float>::infinity()}) {
-    for_every_codec([bad](const Codec& codec, const Layout& layout) {
+    for_every_codec([bad](const CodecConfig& codec, const Layout& layout) {
       CompressedNodes nodes(codec, layout, 2);
       Vectors vectors = random_pair(11, layout.size());
       vectors[0][layout.size() / 2] = bad;
       try {
         nodes.average(0, vectors);
-      } catch (const Error&) {  // rejecting the message is allowed
+      } catch (const RuntimeError&) {  // rejecting the message is allowed
       }
     });
   }
 }
 
 TEST(Codecs, ResumeExactlyFromCheckpoint) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     CompressedNodes original(codec, layout, 2), resumed(codec, layout, 2);
     for (long step = 0; step < 2; ++step)
       original.average(step, random_pair(std::uint64_t(step), layout.size()));
@@ -268,7 +268,7 @@ TEST(Codecs, ResumeExactlyFromCheckpoint) {
 }
 
 TEST(Codecs, DoNotAllocateInSteadyState) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     const auto compressor = codec.make_compressor(layout);
     const std::vector<float> input = random_vector(11, layout.size());
     std::vector<float> residual(layout.size()), sum(layout.size());
@@ -288,7 +288,7 @@ TEST(Codecs, DoNotAllocateInSteadyState) {
 }
 
 TEST(Codecs, AreBitwiseIdenticalAcrossSimdTargets) {
-  for_every_codec([](const Codec& codec, const Layout& layout) {
+  for_every_codec([](const CodecConfig& codec, const Layout& layout) {
     test::expect_same_on_every_target([&] {
       CompressedNodes nodes(codec, layout, 2);
       std::vector<float> all;

@@ -112,7 +112,7 @@ TEST(InnerOptimizers, MatchReferenceImplementation) {
 }
 
 TEST(Sgd, RejectsNesterovWithoutMomentum) {
-  EXPECT_THROW((void)inner_optimizers().make("sgd(nesterov=true)"), Error);
+  EXPECT_THROW((void)inner_optimizers().make("sgd(nesterov=true)"), RuntimeError);
 }
 
 }  // namespace

@@ -63,7 +63,7 @@ long rounds_of(const Graph& graph) {
 }
 
 TEST(EveryTopology, HasDeclaredStochasticity) {
-  for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig&, const Graph& graph, int nodes) {
     for (long round = 0; round < std::min(rounds_of(graph), 8L); ++round) {
       std::vector<double> columns(static_cast<std::size_t>(nodes));
       const auto rows = rows_of(graph, round, nodes);
@@ -93,7 +93,7 @@ void expect_sorted_peers(const std::vector<int>& peers, int node, int nodes) {
 }
 
 TEST(EveryTopology, HasMatchingSendersAndReceivers) {
-  for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig&, const Graph& graph, int nodes) {
     for (long round = 0; round < std::min(rounds_of(graph), 16L); ++round) {
       std::set<std::pair<int, int>> sent, received;
       const auto rows = rows_of(graph, round, nodes);
@@ -112,7 +112,7 @@ TEST(EveryTopology, HasMatchingSendersAndReceivers) {
 }
 
 TEST(EveryTopology, IsConnectedOverOnePeriodExceptNone) {
-  for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig&, const Graph& graph, int nodes) {
     std::vector<std::set<int>> senders(static_cast<std::size_t>(nodes));
     for (long round = 0; round < rounds_of(graph); ++round) {
       for (int i = 0; i < nodes; ++i) {
@@ -163,7 +163,7 @@ TEST(EveryTopology, SuggestsValidNodeCountInErrors) {
       const auto topology = topologies().make(spec);
       const auto reason = topology->validate(nodes);
       if (!reason) continue;
-      EXPECT_THROW((void)topology->build(nodes), Error);
+      EXPECT_THROW((void)topology->build(nodes), RuntimeError);
       const std::vector<int> numbers = numbers_in(*reason);
       const bool works = std::any_of(numbers.begin(), numbers.end(),
                                      [&](int other) { return other > 1 && !topology->validate(other); });
@@ -176,12 +176,12 @@ TEST(EveryTopology, RejectsNonPositiveNodeCount) {
   for (const std::string& spec : all_specs(5)) {
     const auto topology = topologies().make(spec);
     EXPECT_TRUE(topology->validate(0) && topology->validate(-1)) << spec;
-    EXPECT_THROW((void)topology->build(0), Error) << spec;
+    EXPECT_THROW((void)topology->build(0), RuntimeError) << spec;
   }
 }
 
 TEST(EveryTopology, IsStaticExactlyIfPeriodIsOne) {
-  for_all_graphs([](const Topology& topology, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig& topology, const Graph& graph, int nodes) {
     if (nodes > 2) {
       EXPECT_EQ(topology.is_static(nodes), graph.period() == 1);
     }
@@ -192,7 +192,7 @@ TEST(EveryTopology, IsStaticExactlyIfPeriodIsOne) {
 }
 
 TEST(EveryTopology, IsDeterministic) {
-  for_all_graphs([](const Topology& topology, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig& topology, const Graph& graph, int nodes) {
     const auto again = topology.build(nodes);
     Neighbors first, second;
     for (const long round : {5L, 2L, 5L}) {
@@ -207,7 +207,7 @@ TEST(EveryTopology, IsDeterministic) {
 }
 
 TEST(EveryTopology, DoesNotAllocateInSteadyState) {
-  for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig&, const Graph& graph, int nodes) {
     Neighbors row;
     row.to.reserve(static_cast<std::size_t>(nodes));
     row.from.reserve(static_cast<std::size_t>(nodes));
@@ -221,7 +221,7 @@ TEST(EveryTopology, DoesNotAllocateInSteadyState) {
 }
 
 TEST(EveryTopology, SpectralGapMatchesSvd) {
-  for_all_graphs([](const Topology&, const Graph& graph, int nodes) {
+  for_all_graphs([](const TopologyConfig&, const Graph& graph, int nodes) {
     if (graph.period() == 0 || nodes > 33) return;
     Eigen::MatrixXd product = Eigen::MatrixXd::Identity(nodes, nodes);
     for (long round = 0; round < graph.period(); ++round) product = dense(graph, round, nodes) * product;

@@ -108,14 +108,14 @@ struct PeriodByRank : extension::PeriodRule {
   void serialize(extension::State& /*state*/) override {}
 };
 
-struct EdgeByRank : extension::Topology {
+struct EdgeByRank : extension::TopologyRule {
   std::vector<extension::Link> links(int nodes, long /*round*/) const override {
     return extension::metropolis(nodes, {{0, 1}, {own_rank % 2, 2}});
   }
 };
 
 // Sends floats, with one of several mistakes.
-struct Copy : extension::Codec {
+struct Copy : extension::StatelessCodec {
   explicit Copy(extension::Arguments& arguments) : mistake(arguments.integer("mistake", 0)) {}
 
   std::size_t message_bytes(std::size_t elements) const override {
@@ -168,7 +168,7 @@ TEST(Extensions, RejectFaultyCodecs) {
   EXPECT_THAT(error_of(4), HasSubstr("would diverge"));
 }
 
-struct GivenLinks : extension::Topology {
+struct GivenLinks : extension::TopologyRule {
   std::vector<extension::Link> links(int /*nodes*/, long /*round*/) const override { return given; }
   static inline std::vector<extension::Link> given;
 };

@@ -99,6 +99,7 @@ def test_stopping_the_first_machine_stops_the_others(tmp_path, number):
         assert secret not in pathlib.Path(f"/proc/{second.process.pid}/cmdline").read_text()
         first.process.send_signal(number)
         assert "saved.pt does not exist" in first.finish(128 + number)
+        assert "has failed" not in first.output
         assert second.process.wait(job.TIMEOUT_S) > 0
     output = second.output
     assert re.search("has stopped the job|has been stopped|has been interrupted", output)

@@ -310,19 +310,23 @@ model.layer = module
 loader = torch.utils.data.DataLoader(torch.ones(32, 8), 4)
 trainer = lightning.Trainer(accelerator="cpu", strategy="ddp", num_nodes=2, max_epochs=1)
 trainer.fit(model, loader)
-trainer.test(model if has_setting else None, loader)
+trainer.test(model, loader)
 """
 
 
+# Lightning has no case without the setting, because its checkpoint has an absolute path, which both
+# machines can open here.
 @pytest.mark.full
-@pytest.mark.parametrize("has_setting", [False, True])
 @pytest.mark.parametrize(
-    "body", [TRAINER, ACCELERATE, LIGHTNING], ids=["trainer", "accelerate", "lightning"]
+    ("body", "has_setting"),
+    [(TRAINER, False), (TRAINER, True), (ACCELERATE, False), (ACCELERATE, True), (LIGHTNING, True)],
+    ids=["trainer without", "trainer", "accelerate without", "accelerate", "lightning"],
 )
 def test_a_trainer_needs_its_setting_for_separate_disks(tmp_path, body, has_setting):
     script = f"{has_setting = }{body}print('checksum', module.weight.sum().item())"
-    if not has_setting and body is not TRAINER:
-        assert "do not share a file system" in "".join(outputs_of(tmp_path, script, code=1))
+    if not has_setting and body is ACCELERATE:  # its error names a file that neither machine has
+        output = "".join(outputs_of(tmp_path, script, code=1))
+        assert "out/model.safetensors exists on machine 0" in output
         return
     # The Trainer does not fail. Only the machines that find the checkpoint load it.
     first, second = re.findall(r"checksum (\S+)", "".join(outputs_of(tmp_path, script)))
@@ -352,6 +356,13 @@ def test_a_refusal_is_one_paragraph_on_each_machine(tmp_path):
     body = 'dist.init_process_group("gloo"); train(0.1 if dist.get_rank() < 2 else 0.2)'
     for output in outputs_of(tmp_path, body, ["--nproc-per-node=2"], code=1):
         assert output.count("starts with the learning rates") == 1 and "Traceback" not in output
+
+
+@pytest.mark.full
+def test_a_refusal_on_one_machine_does_not_restart_the_job(tmp_path):
+    body = 'init_process_group("gloo", rank=0, world_size=2)'
+    for output in outputs_of(tmp_path, body, ["--max-restarts=3"], code=1):
+        assert output.count("must use torchrun's RANK") == 1 and "restarting" not in output
 
 
 @pytest.mark.full

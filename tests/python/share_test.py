@@ -320,6 +320,23 @@ def test_a_new_job_does_not_mirror_a_save_that_may_be_torn(tmp_path):
     assert mirrored_version(tmp_path / "b", "--previous") == 1
 
 
+def save_at_the_end():
+    save_on_request()
+    if rank() == 0:
+        save(2, 100_000)
+
+
+def test_the_last_save_of_a_finished_job_is_not_reported_as_interrupted(tmp_path):
+    with machines(tmp_path, "ab", ["--share=out"], save_at_the_end) as (first, second):
+        request_save(first, 1, second)
+        (first.directory / "stop").touch()
+        for machine in (first, second):
+            machine.finish()
+    assert "have changed since" not in "".join(copy(tmp_path, "ab", "--share=out"))
+    create(tmp_path / "a/out", {"model": "3 model " + 190_000 * "x"})
+    assert "have changed since" in "".join(copy(tmp_path, "ab", "--share=out"))
+
+
 def save_on_each_machine():
     """Save a copy that differs from the first machine's, and is newer."""
     version = version_in(pathlib.Path()) or 0

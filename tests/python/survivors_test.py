@@ -11,6 +11,7 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 
 import pytest
 import torch
@@ -202,6 +203,26 @@ def test_the_message_of_a_lost_round_does_not_undo_an_edit(edit, expected, fatal
     method = launch.planned({"bits": 1}, rescale="none")
     outcomes = run(edit_and_lose_a_machine, [2], method=method, edit=edit, fatal_step=fatal_step)
     assert launch.results_of(outcomes) == pytest.approx(2 * [expected], abs=0.01)
+
+
+def lose_a_machine_during_the_check_of_an_update():
+    """An unusual update waits for the other sites' norms. Return the largest weight."""
+    module = Weights(*torch.ones(3, 1000))
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for step in range(40):
+        if (rank(), step) == (2, 20):
+            time.sleep(1)  # until rank 1 waits
+            die()
+        gradient = 1e9 if (rank(), step) == (1, 20) else 1.0
+        take_step(model, optimizer, *torch.full((3, 1000), gradient))
+    return float(module.flat().abs().max())
+
+
+def test_an_update_whose_check_is_interrupted_is_discarded():
+    outcomes = run(lose_a_machine_during_the_check_of_an_update, [2], method=sparse())
+    first, second = launch.results_of(outcomes)
+    assert first == second < 1
 
 
 def die_between_sizes_and_objects():

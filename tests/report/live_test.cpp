@@ -199,9 +199,9 @@ TEST_F(LivePage, ServesOwnerDuringAFloodOfIdleConnections) {
 
 TEST_F(LivePage, RejectsUnavailableAddress) {
   const std::string taken = std::to_string(port_of(*live_));
-  EXPECT_THROW(LiveReport(taken, {directory_.path().string()}), Error);
+  EXPECT_THROW(LiveReport(taken, {directory_.path().string()}), RuntimeError);
   for (const char* address : {"99999", "nowhere:80", "localhost", ""})
-    EXPECT_THROW(LiveReport(address, {directory_.path().string()}), Error) << address;
+    EXPECT_THROW(LiveReport(address, {directory_.path().string()}), RuntimeError) << address;
 }
 
 }  // namespace

@@ -95,8 +95,8 @@ TEST(RunLogReader, RejectsOtherFormatVersions) {
     const TempDirectory directory;
     directory.write("run.jsonl", line + "\n" + metrics_line(10, 0.5));
     RunLogReader file(directory.path());
-    EXPECT_THROW(file.read_new_records(), Error) << line;
-    EXPECT_THROW(file.read_new_records(), Error) << "the error must persist";
+    EXPECT_THROW(file.read_new_records(), RuntimeError) << line;
+    EXPECT_THROW(file.read_new_records(), RuntimeError) << "the error must persist";
   }
 }
 
@@ -119,7 +119,7 @@ TEST(RunDirectories, AreFoundRecursively) {
   EXPECT_EQ(find_run_directories({(directory.path() / "b/seed-0/run.jsonl").string()}).front(),
             directory.path() / "b" / "seed-0");
   EXPECT_EQ(find_run_directories({directory.path().string(), (directory.path() / "b/").string()}).size(), 2U);
-  EXPECT_THROW(find_run_directories({(directory.path() / "c").string()}), Error);
+  EXPECT_THROW(find_run_directories({(directory.path() / "c").string()}), RuntimeError);
 }
 
 }  // namespace

@@ -73,9 +73,9 @@ TEST(Aga, AlwaysAveragesOnLastStep) {
 }
 
 TEST(Aga, RejectsInitialPeriodAboveMaxPeriod) {
-  EXPECT_THROW(static_cast<void>(schedules().make("aga(initial_period=100)")), Error);
+  EXPECT_THROW(static_cast<void>(schedules().make("aga(initial_period=100)")), RuntimeError);
   EXPECT_NO_THROW(static_cast<void>(schedules().make("aga(initial_period=100, max_period=100)")));
-  EXPECT_THROW(static_cast<void>(schedules().make("aga(max_period=0)")), Error);
+  EXPECT_THROW(static_cast<void>(schedules().make("aga(max_period=0)")), RuntimeError);
 }
 
 TEST(Aga, WantsLastLossOnlyIfConfigured) {

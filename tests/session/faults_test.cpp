@@ -46,11 +46,11 @@ class FaultyTask final : public Task {
   std::unique_ptr<ShardedTask> shard(int, Key) const override { return std::make_unique<Faulty>(10); }
 };
 
-Summary run_faulty(const Method& method, long steps) {
+Summary run_faulty(const MethodConfig& method, long steps) {
   const FaultyTask task;
   const auto work = task.shard(4, Key(0));
   const auto backend = backends().make("sim(nodes=4)");
-  tacit::Run run(method, task, *work, *backend);
+  tacit::TaskRun run(method, task, *work, *backend);
   run.options.steps = steps;
   return run.train(std::span<Sink* const>(), StopFlag());
 }
@@ -102,7 +102,7 @@ class RecordingState final : public ScheduleState {
 // over five elements.
 TEST(Faults, ConsensusDistanceExcludesExhaustedNodes) {
   std::atomic<double> consensus_distance = 0;
-  Method method = make_method(parse_recipe("schedule = \"variance\""));
+  MethodConfig method = make_method(parse_recipe("schedule = \"variance\""));
   method.schedule = make_schedule<RecordingState>({.is_adaptive = true, .wants_consensus_distance = true},
                                                   std::ref(consensus_distance));
   run_faulty(method, 30);
@@ -124,7 +124,7 @@ TEST(Faults, OverflowErrorMentionsLearningRate) {
   try {
     run_case({"inner = \"sgd(lr=1e9)\"", "quadratic(dim=3)", "sim(nodes=2)", 50, 50});
     FAIL();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_NE(std::string(error.what()).find("learning rate"), std::string::npos) << error.what();
   }
 }
@@ -135,7 +135,7 @@ TEST(Faults, OverflowErrorMentionsOuterOptimizer) {
       run_case({"schedule = \"every(4)\"\nouter = \"" + outer + "\"", "quadratic(dim=24, noise=0.2)",
                 "sim(nodes=4)", 400, 400});
       ADD_FAILURE() << outer;
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       EXPECT_NE(std::string(error.what()).find("`outer`"), std::string::npos) << error.what();
     }
   }

@@ -22,7 +22,7 @@ TEST(Grid, ParsesKeyBoundsAndCount) {
 TEST(Grid, RejectsMalformedGrids) {
   for (const char* text : {"", "lr", "lr=1", "lr=0.01..1", "=0.1..1x3", "lr=0..1x3", "lr=1..0.1x3",
                            "lr=0.1..1x2", "lr=a..1x3", "lr=0.1..1x", "lr=0.1..infx5"}) {
-    EXPECT_THROW(parse_grid(text), Error) << text;
+    EXPECT_THROW(parse_grid(text), RuntimeError) << text;
   }
 }
 

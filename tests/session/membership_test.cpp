@@ -42,7 +42,7 @@ struct Outcome {
 Outcome run_elastic(const std::string& recipe, const Workload& workload, const TempDirectory& directory) {
   RunOptions options{.steps = 60, .log_every = 20};
   options.output_dir = directory.path();
-  const Run run(workload, "run", parse_recipe(shortened_recipe(recipe)), options);
+  const TaskRun run(workload, "run", parse_recipe(shortened_recipe(recipe)), options);
   RunDirectory files(directory.path());
   Changes changes;
   Sink* const sinks[] = {&files, &changes};
@@ -113,7 +113,7 @@ void for_each_scenario(long count, const Check& check) {
     SCOPED_TRACE(fmt::format("seed {}, {}{}", seed, scenario.name, scenario.events));
     try {
       check(scenario);
-    } catch (const Error& error) {  // acceptable only if every node failed
+    } catch (const RuntimeError& error) {  // acceptable only if every node failed
       EXPECT_THAT(error.what(), HasSubstr("all nodes failed at once"));
     }
   }
@@ -151,9 +151,9 @@ class RandomWalkTask final : public Task, public ShardedTask {
 };
 
 // Writes no files, because chaos tests run millions of seeds.
-Outcome run_elastic(const Method& method, const Task& task, Backend& backend) {
+Outcome run_elastic(const MethodConfig& method, const Task& task, Backend& backend) {
   const auto work = task.shard(backend.nodes(), Key(0));
-  Run run(method, task, *work, backend);
+  TaskRun run(method, task, *work, backend);
   run.options = {.steps = 60, .log_every = 20};
   Changes changes;
   Sink* const sinks[] = {&changes};
@@ -172,7 +172,7 @@ std::string replay_log(const Outcome& run) {
 void expect_exact_replays(const std::string& backend, long num_scenarios) {
   const TempDirectory directory;
   for_each_scenario(num_scenarios, [&](const Scenario& scenario) {
-    const Method method = make_method(scenario.recipe);
+    const MethodConfig method = make_method(scenario.recipe);
     std::vector<float> model, replayed;
     const Outcome first =
         run_elastic(method, RandomWalkTask(model), *backends().make(backend + scenario.events));
@@ -281,7 +281,7 @@ FinalState final_state(const std::string& recipe, const std::string& backend) {
 // are recomputed, but some steps since the last parameter round are lost, as are the residuals of departed
 // nodes.
 double max_relative_error(const Recipe& recipe) {
-  const Method method = make_method(recipe);
+  const MethodConfig method = make_method(recipe);
   const std::string& gradients = recipe.gradients.name;
   const bool compresses_heavily =
       gradients.ends_with('k') || gradients == "sign" || recipe.global_codec.name == "chunk_topk";

@@ -58,7 +58,7 @@ TEST_F(ModelFile, RejectsDifferentModel) {
   Layout other = layout_;
   other.add("fc.weight", 2, 2);
   EXPECT_THAT([&] { read(other); },
-              testing::ThrowsMessage<Error>(testing::HasSubstr("no tensor 'fc.weight'")));
+              testing::ThrowsMessage<RuntimeError>(testing::HasSubstr("no tensor 'fc.weight'")));
 }
 
 TEST_F(ModelFile, ToleratesCorruptionAndRejectsTruncation) {
@@ -71,11 +71,11 @@ TEST_F(ModelFile, ToleratesCorruptionAndRejectsTruncation) {
       directory_.write("model.safetensors", bad);
       try {
         read_model(file_, {layout_, buffers_}, x, running);  // without checksums, values may differ
-      } catch (const Error&) {
+      } catch (const RuntimeError&) {
       }
     }
     directory_.write("model.safetensors", good.substr(0, at));
-    EXPECT_THROW(read_model(file_, {layout_, buffers_}, x, running), Error) << at;
+    EXPECT_THROW(read_model(file_, {layout_, buffers_}, x, running), RuntimeError) << at;
   }
 }
 

@@ -53,8 +53,8 @@ Outcome run_on(Backend& backend, const std::string& gradients) {
   const auto task = tasks().make("quadratic(dim=1000, noise=0.3)");
   const auto work = task->shard(backend.nodes(), Key(3));
   const ReportingTask reporting(*work);
-  const Method method = make_method(recipe_with({{"gradients", gradients}, {"inner", "sgd(lr=0.2)"}}));
-  tacit::Run run(method, *task, reporting, backend);
+  const MethodConfig method = make_method(recipe_with({{"gradients", gradients}, {"inner", "sgd(lr=0.2)"}}));
+  tacit::TaskRun run(method, *task, reporting, backend);
   run.options.steps = 20;
   const LogRecord last = run.train(std::span<Sink* const>(), StopFlag()).last;
   return {last, reporting.num_reports()};

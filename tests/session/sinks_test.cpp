@@ -68,7 +68,7 @@ TEST(JsonlSink, ResumeRejectsOlderFormatVersion) {
   const TempDirectory directory;
   directory.write("run.jsonl", "{\"type\":\"run\"}\n");
   EXPECT_THAT([&] { const RunDirectory resumed(directory.path(), 10); },
-              testing::ThrowsMessage<Error>(testing::HasSubstr("format version 1")));
+              testing::ThrowsMessage<RuntimeError>(testing::HasSubstr("format version 1")));
   EXPECT_TRUE(std::filesystem::exists(directory.path() / "run.jsonl"));
 }
 
@@ -114,7 +114,7 @@ TEST(CsvSink, HasOneRowPerRecordWithUnmeasuredCellsEmpty) {
 }
 
 TEST(Sinks, RejectMissingDirectoryBeforeTraining) {
-  EXPECT_THROW(RunDirectory("/nonexistent/folder"), Error);
+  EXPECT_THROW(RunDirectory("/nonexistent/folder"), RuntimeError);
 }
 
 // Simulates a full disk for its lifetime.
@@ -172,7 +172,7 @@ TEST(Sinks, WriteErrorOnFinishIsOnlyAWarning) {
   RunOptions options;
   options.steps = 5;
   const Summary summary =
-      tacit::Run(workload, "local", load_recipe("local"), options).train(sinks, StopFlag());
+      tacit::TaskRun(workload, "local", load_recipe("local"), options).train(sinks, StopFlag());
   EXPECT_EQ(summary.last.step, 5);
   EXPECT_EQ(summary.info.warnings, std::vector<std::string>{"disk full"});
 }
@@ -186,7 +186,7 @@ TEST(OutputDirectory, NumberedNamesAreUnique) {
 TEST(OutputDirectory, OverwritesFinishedRunOnlyWithForce) {
   const TempDirectory directory;
   directory.write("run.jsonl", "{}\n");
-  EXPECT_THROW(prepare_output_directory(directory.path(), ExistingRun::protect), Error);
+  EXPECT_THROW(prepare_output_directory(directory.path(), ExistingRun::protect), RuntimeError);
   EXPECT_EQ(prepare_output_directory(directory.path(), ExistingRun::overwrite), directory.path());
 }
 

@@ -22,7 +22,7 @@ using nlohmann::json;
 TEST(Window, ParsesDottedRange) {
   EXPECT_EQ(parse_step_range("100..120").last, 120);
   for (const char* wrong : {"", "5", "..", "1..", "..5", "7..3", "-1..5", "1..5x"})
-    EXPECT_THROW(parse_step_range(wrong), Error) << wrong;
+    EXPECT_THROW(parse_step_range(wrong), RuntimeError) << wrong;
 }
 
 TEST(Timeline, RecordsRequestedStepsUpToCapacity) {

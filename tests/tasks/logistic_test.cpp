@@ -139,7 +139,7 @@ TEST(Logistic, RejectsDatasetLargerThanMemory) {
   try {
     (void)task->shard(100, Key(0));
     FAIL() << "6 petabytes were accepted";
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     EXPECT_NE(std::string(error.what()).find("reduce trials or samples"), std::string::npos) << error.what();
   }
 }

@@ -51,10 +51,11 @@ TEST(Unequal, BatchCountsFollowMembersAcrossChanges) {
 }
 
 TEST(Unequal, RejectsFractionalBatchesAndRecurrentModels) {
-  EXPECT_THAT([] { return tasks().make("unequal(mlp, [1.5])"); }, ThrowsMessage<Error>(HasSubstr("[3, 2]")));
+  EXPECT_THAT([] { return tasks().make("unequal(mlp, [1.5])"); },
+              ThrowsMessage<RuntimeError>(HasSubstr("[3, 2]")));
   if (!has_model_library()) return;
   EXPECT_THAT([] { return tasks().make("unequal(lstm)")->shard(2, Key(0)); },
-              ThrowsMessage<Error>(HasSubstr("recurrent model")));
+              ThrowsMessage<RuntimeError>(HasSubstr("recurrent model")));
 }
 
 }  // namespace

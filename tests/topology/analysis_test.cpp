@@ -106,7 +106,7 @@ TEST(Analysis, CountsMessagesAndWeights) {
 }
 
 TEST(Analysis, RejectsTooManyNodes) {
-  EXPECT_THROW((void)analysis_of("ring", 4096), Error);
+  EXPECT_THROW((void)analysis_of("ring", 4096), RuntimeError);
 }
 
 }  // namespace

@@ -132,7 +132,7 @@ TEST(Matcha, RejectsDirectedDisconnectedOrDynamicBase) {
   EXPECT_THAT(topologies().make("matcha(base=none)")->validate(8).value_or(""), HasSubstr("connected"));
   EXPECT_THAT(topologies().make("matcha(base=hypercube)")->validate(6).value_or(""), HasSubstr("try 4 or 8"));
   EXPECT_THAT(topologies().make("matcha(base=one_peer)")->validate(8).value_or(""), HasSubstr("static"));
-  EXPECT_THROW((void)topologies().make("matcha(budget=0)"), Error);
+  EXPECT_THROW((void)topologies().make("matcha(budget=0)"), RuntimeError);
 }
 
 }  // namespace

@@ -149,7 +149,7 @@ TEST(Random, RejectsInfeasibleDegrees) {
   EXPECT_THAT(topologies().make("random(degree=3)")->validate(7).value_or(""), HasSubstr("try 8"));
   EXPECT_TRUE(topologies().make("random(degree=1)")->validate(4));
   EXPECT_FALSE(topologies().make("random(degree=1)")->validate(2));
-  EXPECT_THROW((void)topologies().make("random(degree=0)"), Error);
+  EXPECT_THROW((void)topologies().make("random(degree=0)"), RuntimeError);
 }
 
 }  // namespace

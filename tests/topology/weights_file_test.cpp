@@ -114,9 +114,9 @@ TEST(File, WarnsAboutDisconnectedGraph) {
 }
 
 TEST(File, RejectsUnreadablePath) {
-  EXPECT_THROW((void)topologies().make("file(path=\"/no/such/weights.txt\")"), Error);
-  EXPECT_THROW((void)topologies().make("file(path=\"/\")"), Error);
-  EXPECT_THROW((void)topologies().make("file"), Error);
+  EXPECT_THROW((void)topologies().make("file(path=\"/no/such/weights.txt\")"), RuntimeError);
+  EXPECT_THROW((void)topologies().make("file(path=\"/\")"), RuntimeError);
+  EXPECT_THROW((void)topologies().make("file"), RuntimeError);
 }
 
 TEST(File, PushSumExampleConservesTotalWeight) {

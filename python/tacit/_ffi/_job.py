@@ -108,6 +108,9 @@ class Job:
     def claim_report(self) -> bool:
         return bool(_check(library.tacit_job_claim_report(self._open_handle)))
 
+    def forbid_restart(self) -> None:
+        _check(library.tacit_job_forbid_restart(self._open_handle))
+
     def end(self) -> None:
         _check(library.tacit_job_end(self._open_handle))
 

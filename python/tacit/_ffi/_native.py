@@ -10,7 +10,7 @@ import threading
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 22
+ABI = 23
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -193,6 +193,7 @@ def _load() -> ctypes.CDLL:
         "job_restart": (),
         "job_is_restarting": (),
         "job_claim_report": (),
+        "job_forbid_restart": (),
         "job_end": (),
         "forget_checksums": (),
         "job_close": (),

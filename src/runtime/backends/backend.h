@@ -32,7 +32,7 @@ class NodeProgram : public NodeState {
 };
 
 // Thrown when ranks have left or joined. Open rounds are abandoned and the current members start a new
-// generation. It is not an Error, because the run has not failed.
+// generation. It is not a RuntimeError, because the run has not failed.
 class MembershipChanged final : public std::exception {
  public:
   explicit MembershipChanged(std::string reason = "") : reason_(std::move(reason)) {}
@@ -71,7 +71,7 @@ class Backend {
   // Returns whether this process writes the files that each host needs once.
   [[nodiscard]] virtual bool writes_host_files() const { return true; }
   // Collective: connects the processes. May be repeated before each `run`. If their entries differ, throws an
-  // Error on all of them that names the entries and ranks.
+  // RuntimeError on all of them that names the entries and ranks.
   virtual void rendezvous(const std::vector<ConfigEntry>& /*entries*/) {}
   // Returns whether this process joins a running job, whose startup collectives are over.
   [[nodiscard]] virtual bool is_joining() const { return false; }
@@ -85,8 +85,8 @@ class Backend {
   // Returns where the processes run, by rank, or nothing for a single process.
   [[nodiscard]] virtual std::vector<Member> processes() const { return {}; }
 
-  // Runs all local nodes to completion. The first Error of any node ends the others and is rethrown. With
-  // elastic membership it may throw MembershipChanged, after which `nodes`, `members` and the ranks have
+  // Runs all local nodes to completion. The first RuntimeError of any node ends the others and is rethrown.
+  // With elastic membership it may throw MembershipChanged, after which `nodes`, `members` and the ranks have
   // changed.
   virtual void run(const NodeFactory& factory) = 0;
   // Enables or disables membership changes, if the backend is configured for them. Call it on all processes.

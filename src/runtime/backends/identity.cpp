@@ -110,7 +110,7 @@ std::optional<std::string> env_string(const Environment& environment, const std:
   return found && found->empty() ? std::nullopt : found;
 }
 
-// Parses the variable as a non-negative integer. Throws Error if it is set to anything else.
+// Parses the variable as a non-negative integer. Throws RuntimeError if it is set to anything else.
 std::optional<int> env_int(const Environment& environment, const std::string& name) {
   const auto text = env_string(environment, name);
   if (!text) return {};
@@ -246,8 +246,8 @@ std::optional<LauncherInfo> detect_slurm(const Environment& environment) {
   return info;
 }
 
-// Returns the launchers whose variables are set, innermost (highest precedence) first. Throws Error if the
-// variables of one launcher are inconsistent.
+// Returns the launchers whose variables are set, innermost (highest precedence) first. Throws RuntimeError if
+// the variables of one launcher are inconsistent.
 std::vector<LauncherInfo> detect_launchers(const Environment& environment) {
   const auto slurm = detect_slurm(environment);
   auto mpich = detect_mpich(environment);

@@ -29,14 +29,14 @@ struct IdentityOverrides {
 using Environment = std::function<std::optional<std::string>(const std::string& name)>;
 Environment process_environment();
 
-// Reads the launchers' variables in their documented order of precedence. Throws Error if two launchers
-// disagree or a number is invalid. Set `needs_master` if the processes must connect to rank 0 themselves, as
-// with TCP but not MPI. The function then also throws if rank 0 has no usable address, or if Slurm allocated
-// several tasks but this process was started without a launcher.
+// Reads the launchers' variables in their documented order of precedence. Throws RuntimeError if two
+// launchers disagree or a number is invalid. Set `needs_master` if the processes must connect to rank 0
+// themselves, as with TCP but not MPI. The function then also throws if rank 0 has no usable address, or if
+// Slurm allocated several tasks but this process was started without a launcher.
 Identity resolve_identity(const IdentityOverrides& overrides, const Environment& environment,
                           bool needs_master);
 
-// Expands a Slurm node list: "a[01-03,7],b" becomes a01 a02 a03 a7 b. Throws Error if it is malformed.
+// Expands a Slurm node list: "a[01-03,7],b" becomes a01 a02 a03 a7 b. Throws RuntimeError if it is malformed.
 std::vector<std::string> expand_nodes(const std::string& list);
 // Expands a Slurm tasks-per-node list: "2(x3),1" becomes 2 2 2 1.
 std::vector<int> expand_counts(const std::string& list);

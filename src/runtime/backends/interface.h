@@ -29,7 +29,7 @@ std::vector<Interface> filter_interfaces(const std::vector<Interface>& all, cons
 // Returns the interface selected by `filter`, or else by TACIT_SOCKET_IFNAME, GLOO_SOCKET_IFNAME or
 // NCCL_SOCKET_IFNAME. Among several candidates, picks the one on the route to `master` (a name or address).
 // Returns the loopback interface if `master` is a loopback address, or if it is empty and no filter is set.
-// Throws Error if no interface matches or `master` does not resolve.
+// Throws RuntimeError if no interface matches or `master` does not resolve.
 Interface choose_interface(const std::string& filter, const std::string& master,
                            const Environment& environment = process_environment());
 
@@ -41,7 +41,7 @@ Interface choose_external_interface(const std::string& filter,
 // `chosen`, because the master's own host may resolve its name to the loopback interface.
 std::vector<std::string> master_addresses(const std::string& master, const Interface& chosen);
 
-// Returns the numeric addresses of a host. Otherwise throws an Error in which `label` describes it.
+// Returns the numeric addresses of a host. Otherwise throws a RuntimeError in which `label` describes it.
 std::vector<std::string> resolve_host(const std::string& host, const std::string& label);
 
 // Returns true if `host` refers to the local host on every machine.

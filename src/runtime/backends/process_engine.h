@@ -99,7 +99,7 @@ class ProcessEngine : public Engine, private TransportObserver {
   // Opens round `id` on the transport.
   void open(int id, const NeighborExchange& exchange);
   [[nodiscard]] Round& round(int id) const { return *rounds_[static_cast<std::size_t>(id)]; }
-  // Blocks until `pending`, a counter of round `id`, is zero. Throws Error on timeout.
+  // Blocks until `pending`, a counter of round `id`, is zero. Throws RuntimeError on timeout.
   void await(int id, const std::atomic<int>& pending);
 
   Transport& transport_;

@@ -72,11 +72,12 @@ class Transport {
   // disables it. Neither blocks nor throws.
   virtual void set_coalescing(bool /*enabled*/) {}
   // Returns true once `pending`, which the observer decrements, is zero, or false after `seconds`. Throws
-  // Error naming the failed rank if the job has failed, and MembershipChanged if its membership has changed.
+  // RuntimeError naming the failed rank if the job has failed, and MembershipChanged if its membership has
+  // changed.
   virtual bool wait(const std::atomic<int>& pending, double seconds) = 0;
 
   // Returns true if the membership has changed, so that a blocking wait() would throw MembershipChanged.
-  // May throw Error if the job has failed.
+  // May throw RuntimeError if the job has failed.
   [[nodiscard]] virtual bool membership_changed() const { return false; }
 
   // Publishes this process's status to the other ranks.

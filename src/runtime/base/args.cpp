@@ -36,7 +36,8 @@ std::string Range::to_string() const {
   return fmt::format("in {}{}, {}{}", low_open ? '(' : '[', low, high, high_open ? ')' : ']');
 }
 
-std::size_t argument_index(const Spec& spec, const std::vector<Parameter>& known, const std::string& name) {
+std::size_t argument_index(const ParsedSpec& spec, const std::vector<Parameter>& known,
+                           const std::string& name) {
   for (std::size_t index = 0; index < spec.args.size(); ++index) {
     const bool is_positional = spec.args[index].name.empty() && index < known.size();
     if ((is_positional ? known[index].name : spec.args[index].name) == name) return index;
@@ -44,13 +45,14 @@ std::size_t argument_index(const Spec& spec, const std::vector<Parameter>& known
   return spec.args.size();
 }
 
-void set_argument(Spec& spec, const std::vector<Parameter>& known, const std::string& name, Value value) {
+void set_argument(ParsedSpec& spec, const std::vector<Parameter>& known, const std::string& name,
+                  Value value) {
   const std::size_t index = argument_index(spec, known, name);
   if (index == spec.args.size()) spec.args.push_back({name, {}});
   spec.args[index].value = std::move(value);
 }
 
-Args::Args(const Spec& spec) : owner_(spec.name), remaining_(spec.args) {
+Args::Args(const ParsedSpec& spec) : owner_(spec.name), remaining_(spec.args) {
   bool named = false;
   for (const Argument& arg : remaining_) {
     if (arg.name.empty() && named) {
@@ -62,7 +64,7 @@ Args::Args(const Spec& spec) : owner_(spec.name), remaining_(spec.args) {
 }
 
 Args Args::for_introspection(std::string owner) {
-  Args args(Spec{std::move(owner), {}});
+  Args args(ParsedSpec{std::move(owner), {}});
   args.introspecting_ = true;
   return args;
 }
@@ -131,7 +133,7 @@ std::string Args::text(const std::string& name, const std::optional<std::string>
   const auto actual = take({name, "string", default_value.value_or(""), help}, default_value.has_value());
   if (!actual) return default_value.value_or("");
   if (const auto* value = std::get_if<std::string>(&*actual)) return *value;
-  if (const auto* word = std::get_if<Spec>(&*actual); word && word->args.empty()) return word->name;
+  if (const auto* word = std::get_if<ParsedSpec>(&*actual); word && word->args.empty()) return word->name;
   fail_invalid(name, "a string", print(*actual));
 }
 
@@ -161,11 +163,11 @@ std::vector<double> Args::number_list(const std::string& name,
   return values;
 }
 
-Spec Args::policy(const std::string& name, const std::optional<std::string>& default_value,
-                  const std::string& help) {
+ParsedSpec Args::policy(const std::string& name, const std::optional<std::string>& default_value,
+                        const std::string& help) {
   const auto actual = take({name, "spec", default_value.value_or(""), help}, default_value.has_value());
   if (!actual) return parse_spec(default_value.value_or("none"));
-  if (const auto* value = std::get_if<Spec>(&*actual)) return *value;
+  if (const auto* value = std::get_if<ParsedSpec>(&*actual)) return *value;
   fail_invalid(name, "a policy like every(6)", print(*actual));
 }
 

@@ -47,9 +47,11 @@ struct Parameter {
 
 // Returns the position of a parameter's argument, which `spec` may give by name or by position, or else the
 // number of arguments. `known` lists the parameters in positional order.
-std::size_t argument_index(const Spec& spec, const std::vector<Parameter>& known, const std::string& name);
+std::size_t argument_index(const ParsedSpec& spec, const std::vector<Parameter>& known,
+                           const std::string& name);
 // Replaces that argument, or adds it.
-void set_argument(Spec& spec, const std::vector<Parameter>& known, const std::string& name, Value value);
+void set_argument(ParsedSpec& spec, const std::vector<Parameter>& known, const std::string& name,
+                  Value value);
 
 // Passed in place of a default value to make a parameter required.
 inline constexpr std::nullopt_t required = std::nullopt;
@@ -58,7 +60,7 @@ inline constexpr std::nullopt_t required = std::nullopt;
 // it. Errors report the owner, the parameter, the constraint and the offending value.
 class Args {
  public:
-  explicit Args(const Spec& spec);
+  explicit Args(const ParsedSpec& spec);
   // Returns an Args that only records parameters. Required ones evaluate to a small valid value.
   static Args for_introspection(std::string owner);
 
@@ -81,10 +83,10 @@ class Args {
                                   const std::optional<std::vector<double>>& default_value,
                                   const std::string& help, Range range = {});
   // Reads a nested spec.
-  Spec policy(const std::string& name, const std::optional<std::string>& default_value,
-              const std::string& help);
+  ParsedSpec policy(const std::string& name, const std::optional<std::string>& default_value,
+                    const std::string& help);
 
-  // Throws Error if an argument has not been consumed.
+  // Throws RuntimeError if an argument has not been consumed.
   void reject_unused() const;
 
   [[nodiscard]] const std::string& owner() const { return owner_; }
@@ -92,7 +94,7 @@ class Args {
   [[nodiscard]] const std::vector<Parameter>& parameters() const { return parameters_; }
 
  private:
-  // Records the parameter and consumes its argument. Throws Error if a required one is missing.
+  // Records the parameter and consumes its argument. Throws RuntimeError if a required one is missing.
   std::optional<Value> take(const Parameter& parameter, bool has_default);
   [[noreturn]] void fail_invalid(const std::string& name, const std::string& constraint,
                                  const std::string& actual) const;

@@ -31,7 +31,7 @@ void store_value(T value, std::span<std::byte> bytes, std::size_t offset) {
   std::memcpy(bytes.data() + offset, &value, sizeof value);
 }
 
-// Remove and return the start of a message. Throw Error if it is too short.
+// Remove and return the start of a message. Throw RuntimeError if it is too short.
 inline std::span<const std::byte> take_bytes(std::span<const std::byte>& message, std::size_t count) {
   if (message.size() < count) fail("a message is truncated");
   return std::exchange(message, message.subspan(count)).first(count);

@@ -27,11 +27,11 @@ std::size_t edit_distance(const std::string& a, const std::string& b) {
 }  // namespace
 
 void throw_error(ErrorKind kind, fmt::string_view format, fmt::format_args args) {
-  throw Error(fmt::vformat(format, args), kind);
+  throw RuntimeError(fmt::vformat(format, args), kind);
 }
 
 ErrorKind kind_for_peers(const std::exception& error) {
-  const auto* const known = dynamic_cast<const Error*>(&error);
+  const auto* const known = dynamic_cast<const RuntimeError*>(&error);
   return known != nullptr && known->kind() == ErrorKind::timeout ? ErrorKind::timeout : ErrorKind::peer_lost;
 }
 

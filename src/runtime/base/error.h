@@ -9,8 +9,8 @@
 
 namespace tacit {
 
-// The cause of an Error, as in tacit_status. The C API classifies `unspecified` by the function that failed:
-// during setup, for example, it is an invalid argument.
+// The cause of a RuntimeError, as in tacit_status. The C API classifies `unspecified` by the function that
+// failed: during setup, for example, it is an invalid argument.
 enum class ErrorKind : unsigned char {
   unspecified,
   invalid_argument,
@@ -27,9 +27,9 @@ enum class ErrorKind : unsigned char {
 
 // The message names the component, the requirement and the offending value, and suggests a fix if there is
 // one: "topk: density must be in (0, 1], got 3".
-class Error : public std::runtime_error {
+class RuntimeError : public std::runtime_error {
  public:
-  explicit Error(const std::string& message, ErrorKind kind = ErrorKind::unspecified)
+  explicit RuntimeError(const std::string& message, ErrorKind kind = ErrorKind::unspecified)
       : std::runtime_error(message), kind_(kind) {}
   [[nodiscard]] ErrorKind kind() const { return kind_; }
 
@@ -39,7 +39,7 @@ class Error : public std::runtime_error {
 
 [[noreturn]] void throw_error(ErrorKind kind, fmt::string_view format, fmt::format_args args);
 
-// Throws an Error with a formatted message.
+// Throws a RuntimeError with a formatted message.
 template <ErrorKind kind = ErrorKind::unspecified, class... T>
 [[noreturn]] void fail(fmt::format_string<T...> format, T&&... args) {
 #if FMT_VERSION >= 100000

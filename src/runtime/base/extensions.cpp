@@ -38,9 +38,9 @@ bool is_extension(const std::string& name) {
   return name.ends_with(".so") || name.ends_with(".py") || find_added(name);
 }
 
-bool has_extension(const Spec& spec) {
+bool has_extension(const ParsedSpec& spec) {
   return is_extension(spec.name) || std::ranges::any_of(spec.args, [](const Argument& argument) {
-           const auto* const inner = std::get_if<Spec>(&argument.value);
+           const auto* const inner = std::get_if<ParsedSpec>(&argument.value);
            return inner != nullptr && has_extension(*inner);
          });
 }

@@ -14,19 +14,19 @@ namespace tacit {
 bool is_extension(const std::string& name);
 // Returns whether a spec names an extension at any depth. Constructing it would run that code, which a log or
 // a checkpoint must not be able to cause.
-bool has_extension(const Spec& spec);
+bool has_extension(const ParsedSpec& spec);
 
 // Makes `name` refer to `factory` in this process. Thread-safe.
 void add_extension(const std::string& name, const extension::Factory& factory);
 // Returns what has been added under this name, or loads the shared library. It is never unloaded.
 extension::Factory find_extension(const std::string& name);
 
-// Calls an extension's code, and converts its exceptions to an Error that names it.
+// Calls an extension's code, and converts its exceptions to a RuntimeError that names it.
 template <class Body>
 auto call_extension(const std::string& name, const Body& body) {
   try {
     return body();
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     throw;
   } catch (const std::exception& error) {
     fail("{}: {}", name, error.what());
@@ -50,7 +50,7 @@ class ExtensionArguments final : public extension::Arguments {  // NOLINT(*-virt
   Args& args_;
 };
 
-// Constructs the extension that `args` belong to. Throws Error unless it is of this `kind`.
+// Constructs the extension that `args` belong to. Throws RuntimeError unless it is of this `kind`.
 template <class T>
 std::unique_ptr<T> make_extension(Args& args, T* (*extension::Factory::*function)(extension::Arguments&),
                                   const char* kind) {

@@ -11,7 +11,8 @@
 
 namespace tacit {
 
-// Saves until `start_loading` is called and loads afterward. Loading a name that was not saved throws Error.
+// Saves until `start_loading` is called and loads afterward. Loading a name that was not saved throws
+// RuntimeError.
 class MemoryArchive final : public Archive {
  public:
   using Archive::scalar;

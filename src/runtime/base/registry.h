@@ -42,8 +42,9 @@ class Registry {
   constexpr Registry(std::string_view kind, std::span<const RegistryEntry<T>> items, Factory extend = nullptr)
       : kind_(kind), items_(items), extend_(extend) {}
 
-  // Constructs the component that `spec` names. Throws Error, suggesting the closest name or parameter.
-  [[nodiscard]] std::unique_ptr<T> make(const Spec& spec) const {
+  // Constructs the component that `spec` names. Throws RuntimeError, suggesting the closest name or
+  // parameter.
+  [[nodiscard]] std::unique_ptr<T> make(const ParsedSpec& spec) const {
     const Factory factory = find(spec.name);
     if (factory == nullptr) fail("unknown {} '{}'{}", kind_, spec.name, suggestion(spec.name, names()));
     Args args(spec);
@@ -66,18 +67,19 @@ class Registry {
     return args.parameters();
   }
   // The same for the component that `spec` names, if there is one.
-  [[nodiscard]] std::vector<Parameter> parameters(const Spec& spec) const {
+  [[nodiscard]] std::vector<Parameter> parameters(const ParsedSpec& spec) const {
     const Factory factory = find(spec.name);
     return factory == nullptr ? std::vector<Parameter>()
                               : parameters(RegistryEntry<T>{spec.name, "", factory});
   }
 
   // Returns whether `spec` has an argument for a parameter, by name or by position.
-  [[nodiscard]] bool has_argument(const Spec& spec, const std::string& name) const {
+  [[nodiscard]] bool has_argument(const ParsedSpec& spec, const std::string& name) const {
     return argument_index(spec, parameters(spec), name) < spec.args.size();
   }
   // Replaces that argument, or adds it.
-  void set_argument(Spec& spec, const std::string& name, Value value) const {  // NOLINT(*-value-param): moved
+  void set_argument(ParsedSpec& spec, const std::string& name,
+                    Value value) const {  // NOLINT(*-value-param): moved
     tacit::set_argument(spec, parameters(spec), name, std::move(value));
   }
 

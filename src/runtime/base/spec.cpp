@@ -37,8 +37,8 @@ class Parser {
  public:
   explicit Parser(std::string_view text) : text_(text) {}
 
-  Spec parse() {
-    Spec result = parse_call(0);
+  ParsedSpec parse() {
+    ParsedSpec result = parse_call(0);
     skip_space();
     if (pos_ != text_.size()) fail_expected("end of input");
     return result;
@@ -69,9 +69,9 @@ class Parser {
     return std::string(text_.substr(begin, pos_ - begin));
   }
 
-  Spec parse_call(int depth) {
+  ParsedSpec parse_call(int depth) {
     if (depth > max_depth) fail("'{}': nested more than {} levels deep", text_, max_depth);
-    Spec result{parse_word(), {}};
+    ParsedSpec result{parse_word(), {}};
     if (!consume('(')) return result;
     if (consume(')')) return result;
     do {
@@ -99,7 +99,7 @@ class Parser {
     if (c == '"') return parse_string();
     if (c == '[') return parse_list(depth);
     if (auto number = parse_numeric_token()) return *number;
-    Spec inner = parse_call(depth + 1);
+    ParsedSpec inner = parse_call(depth + 1);
     if (inner.args.empty() && inner.name == "true") return true;
     if (inner.args.empty() && inner.name == "false") return false;
     return inner;
@@ -154,7 +154,7 @@ std::string print_real(double value) {
 
 }  // namespace
 
-Spec parse_spec(std::string_view text) {
+ParsedSpec parse_spec(std::string_view text) {
   return Parser(text).parse();
 }
 
@@ -164,13 +164,13 @@ std::string print(const Value& value) {
   if (const auto* real = std::get_if<double>(&value)) return print_real(*real);
   if (const auto* text = std::get_if<std::string>(&value))
     return (std::ostringstream() << std::quoted(*text)).str();
-  if (const auto* spec = std::get_if<Spec>(&value)) return print(*spec);
+  if (const auto* spec = std::get_if<ParsedSpec>(&value)) return print(*spec);
   std::string joined;
   for (const Value& item : std::get<List>(value)) joined += (joined.empty() ? "" : ", ") + print(item);
   return "[" + joined + "]";
 }
 
-std::string print(const Spec& spec) {
+std::string print(const ParsedSpec& spec) {
   if (spec.args.empty()) return spec.name;
   std::string joined;
   for (const Argument& arg : spec.args) {
@@ -181,7 +181,7 @@ std::string print(const Spec& spec) {
   return spec.name + "(" + joined + ")";
 }
 
-bool operator==(const Spec& a, const Spec& b) {
+bool operator==(const ParsedSpec& a, const ParsedSpec& b) {
   return print(a) == print(b);
 }
 

@@ -9,17 +9,17 @@
 
 namespace tacit {
 
-struct Spec;
+struct ParsedSpec;
 struct Value;
 using List = std::vector<Value>;
 
 // A name with arguments. A bare word is a spec without arguments.
-struct Spec {
+struct ParsedSpec {
   std::string name;
   std::vector<struct Argument> args;
 };
 
-struct Value : std::variant<bool, std::int64_t, double, std::string, List, Spec> {
+struct Value : std::variant<bool, std::int64_t, double, std::string, List, ParsedSpec> {
   using variant::variant;
 };
 
@@ -28,13 +28,13 @@ struct Argument {
   Value value;
 };
 
-// Parses a spec string. Throws Error with the position of the first invalid character.
-Spec parse_spec(std::string_view text);
+// Parses a spec string. Throws RuntimeError with the position of the first invalid character.
+ParsedSpec parse_spec(std::string_view text);
 
 // Formats a spec such that parse_spec(print(s)) == s.
-std::string print(const Spec& spec);
+std::string print(const ParsedSpec& spec);
 std::string print(const Value& value);
 
-bool operator==(const Spec& a, const Spec& b);
+bool operator==(const ParsedSpec& a, const ParsedSpec& b);
 
 }  // namespace tacit

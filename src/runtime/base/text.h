@@ -32,8 +32,8 @@ struct HostPort {
   std::string host;
   std::optional<int> port;
 };
-// Parses HOST, HOST:PORT or [ADDRESS]:PORT. An IPv6 address without a port needs no brackets. Throws Error,
-// prefixed with `context`, if the port is invalid.
+// Parses HOST, HOST:PORT or [ADDRESS]:PORT. An IPv6 address without a port needs no brackets. Throws
+// RuntimeError, prefixed with `context`, if the port is invalid.
 HostPort parse_host_port(const std::string& context, const std::string& text, int min_port = 1);
 
 // Returns the 64-bit FNV-1a hash. Not cryptographically secure.

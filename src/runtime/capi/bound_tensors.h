@@ -36,7 +36,7 @@ using BoundTensors = std::vector<BoundTensor>;
 
 class BoundStorage final : public ModelStorage {
  public:
-  // Throws Error if the role or a type is invalid, or if the sizes differ from an earlier binding.
+  // Throws RuntimeError if the role or a type is invalid, or if the sizes differ from an earlier binding.
   void bind(int role, int index, std::span<const tacit_tensor> tensors);
   [[nodiscard]] const BoundTensors& tensors(tacit_role role) const;
   // Routes all further tensor access through `callbacks`, so that the tensors may be on a device.

@@ -89,7 +89,7 @@ std::string find_gateway(tacit_job& job, const char* options) {
   if (launcher_number("LOCAL_RANK") > 0) return settings.name;
   job.gateway = tcp::make_gateway(settings);
   job.gateway->apply(launcher_number("LOCAL_WORLD_SIZE"), launcher_number("TORCHELASTIC_RESTART_COUNT", 0));
-  job.gateway->await([](const tcp::Gateway::State& state) { return state.roster.has_value(); });
+  job.gateway->await([](const tcp::Gateway::LaunchState& state) { return state.roster.has_value(); });
   return settings.name;
 }
 
@@ -179,7 +179,7 @@ void copy_weights(ProcessBackend& backend, const tacit_weights& weights, bool sh
               .write = write,
               .on_progress = on_progress});
     backend.close_engine();
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     backend.abandon_engine(nullptr);
   }
 }
@@ -234,7 +234,7 @@ int tacit_job_copy(tacit_job* job, const int* ranks, size_t count, const tacit_w
 
 int tacit_job_check(tacit_job* job, double timeout_s) {
   return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] {
-    const auto gateway = job->gateway ? job->gateway->poll() : tacit::tcp::Gateway::State();
+    const auto gateway = job->gateway ? job->gateway->poll() : tacit::tcp::Gateway::LaunchState();
     for (const std::string& notice : gateway.notices) fmt::print(stderr, "tacit: {}\n", notice);
     if (gateway.has_conflict) tacit::fail<tacit::ErrorKind::peer_lost>("{}", gateway.stop.value_or(""));
     job->member->check(timeout_s);
@@ -310,8 +310,15 @@ int tacit_job_claim_report(tacit_job* job) {
   return tacit::guarded(TACIT_ERROR_OTHER, [&] { return job->network.claim_report() ? 1 : 0; });
 }
 
+int tacit_job_forbid_restart(tacit_job* job) {
+  return tacit::guarded(TACIT_ERROR_OTHER, [&] { job->network.forbid_restart(); });
+}
+
 int tacit_job_end(tacit_job* job) {
-  return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] { job->member->end(); });
+  return tacit::guarded(TACIT_ERROR_PEER_LOST, [&] {
+    job->member->end();
+    if (job->network.rank == 0) job->network.report_finished();
+  });
 }
 
 void tacit_job_close(tacit_job* job) {

@@ -31,7 +31,8 @@ tacit_status status_of(ErrorKind kind, tacit_status fallback) {
 
 tacit_status record_error(const std::exception& error, tacit_status fallback) {
   last_error = dynamic_cast<const std::bad_alloc*>(&error) != nullptr ? "out of memory" : error.what();
-  if (const auto* known = dynamic_cast<const Error*>(&error)) return status_of(known->kind(), fallback);
+  if (const auto* known = dynamic_cast<const RuntimeError*>(&error))
+    return status_of(known->kind(), fallback);
   const bool is_io = dynamic_cast<const std::filesystem::filesystem_error*>(&error) != nullptr;
   return is_io ? TACIT_ERROR_IO : TACIT_ERROR_OTHER;
 }

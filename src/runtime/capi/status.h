@@ -8,7 +8,7 @@
 
 namespace tacit {
 
-// Sets tacit_last_error, and returns the status. An Error of unspecified kind becomes `fallback`.
+// Sets tacit_last_error, and returns the status. An RuntimeError of unspecified kind becomes `fallback`.
 tacit_status record_error(const std::exception& error, tacit_status fallback);
 
 // Returns the result of `body`, or TACIT_OK if it has none, and converts exceptions with record_error().

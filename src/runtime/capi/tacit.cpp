@@ -196,7 +196,7 @@ void create_backend(tacit_session& session) {
   std::string& text = session.settings.backend;
   if (text.empty())
     text = tacit::default_backend_for(tacit::resolve_identity({}, tacit::process_environment(), false));
-  tacit::Spec spec = tacit::parse_spec(text);
+  tacit::ParsedSpec spec = tacit::parse_spec(text);
   if (spec.name == "sim" || spec.name == "threads")
     fail("backend: {} runs all nodes in one process, but a training script is one rank; use tcp or mpi",
          text);
@@ -210,20 +210,20 @@ void create_backend(tacit_session& session) {
   session.backend = previous && idle().spec == text ? previous : tacit::process_backends().make(text);
 }
 
-tacit::Method method_of(const tacit_session& session) {
+tacit::MethodConfig method_of(const tacit_session& session) {
   return tacit::make_method(session.settings.recipe, [](const auto&) { return nullptr; });
 }
 
 // Passes on the settings that limit the plans of `auto`.
 void limit_schedule(tacit_session& session) {
   if (!session.needs_equal_weights && !session.optimizers_differ) return;
-  const tacit::Method method = method_of(session);
+  const tacit::MethodConfig method = method_of(session);
   if (!method.schedule->adapts_to_link) {
     if (session.needs_equal_weights && !method.keeps_models_equal())
       fail("equal_weights: this method lets the ranks' weights differ; use auto, or average gradients");
     return;
   }
-  tacit::Spec& spec = session.settings.recipe.schedule;
+  tacit::ParsedSpec& spec = session.settings.recipe.schedule;
   if (session.needs_equal_weights) tacit::schedules().set_argument(spec, "blocking", tacit::Value(true));
   if (session.optimizers_differ) tacit::schedules().set_argument(spec, "gradients", tacit::Value(false));
 }
@@ -349,7 +349,7 @@ int tacit_generation(const tacit_session* session) {
 
 int tacit_method_flags(const tacit_session* session) {
   return guarded(TACIT_ERROR_INVALID_ARGUMENT, [&] {
-    const tacit::Method method = method_of(*session);
+    const tacit::MethodConfig method = method_of(*session);
     const tacit::Horizon known{.steps_per_epoch = session->settings.steps_per_epoch};
     return (method.looks_ahead ? TACIT_METHOD_LOOKAHEAD : 0) |
            (method.reads_gradients() ? TACIT_METHOD_GRADIENTS : 0) |

@@ -12,9 +12,9 @@
 namespace tacit {
 
 // A write failed because the disk is full or broken. A run can continue without the file.
-class WriteError : public Error {
+class WriteError : public RuntimeError {
  public:
-  explicit WriteError(const std::string& message) : Error(message, ErrorKind::io) {}
+  explicit WriteError(const std::string& message) : RuntimeError(message, ErrorKind::io) {}
 };
 
 // A file that is written as PATH.partial and renamed to PATH by commit(). Unless the mode is durable, an

@@ -9,7 +9,7 @@ namespace tacit {
 
 // The "format_version" in the first record of run.jsonl. Files without that key are version 1.
 inline constexpr int run_format_version = 2;
-// Throws Error unless `first_record`, read from the file `path`, has the current format version.
+// Throws RuntimeError unless `first_record`, read from the file `path`, has the current format version.
 void check_run_format(const nlohmann::ordered_json& first_record, const std::string& path);
 
 nlohmann::ordered_json to_json_value(const RunInfo& info);

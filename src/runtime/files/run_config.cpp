@@ -6,7 +6,7 @@
 
 namespace tacit {
 
-RunConfig::RunConfig(const Method& run_method, Backend& run_backend, ModelInfo model_info)
+RunConfig::RunConfig(const MethodConfig& run_method, Backend& run_backend, ModelInfo model_info)
     : method(run_method), backend(run_backend), model(std::move(model_info)) {
   info.recipe = method.recipe;
   info.nodes = backend.nodes();
@@ -25,7 +25,7 @@ void RunConfig::set_options(const RunOptions& requested) {
   options = requested;
   if (options.steps < 1) fail("steps must be at least 1, got {}", options.steps);
   info.steps = options.steps;
-  const Schedule& schedule = *method.schedule;
+  const ScheduleConfig& schedule = *method.schedule;
   const long period =
       schedule.averages_parameters ? schedule.start({options.steps, 0, backend.nodes()})->period() : 0;
   const long every = options.effective_log_every();

@@ -73,16 +73,17 @@ struct ModelInfo {
 };
 
 struct RunConfig {
-  // Throws Error if the method cannot train the model on the backend. Both references must outlive this.
-  RunConfig(const Method& run_method, Backend& backend, ModelInfo model_info);
+  // Throws RuntimeError if the method cannot train the model on the backend. Both references must outlive
+  // this.
+  RunConfig(const MethodConfig& run_method, Backend& backend, ModelInfo model_info);
 
-  // Sets the options. Throws Error for invalid ones, and adds warnings to `info` for dubious ones.
+  // Sets the options. Throws RuntimeError for invalid ones, and adds warnings to `info` for dubious ones.
   void set_options(const RunOptions& requested);
-  // Collective: connects the processes. Throws Error if their configurations differ.
+  // Collective: connects the processes. Throws RuntimeError if their configurations differ.
   void rendezvous() const;
   [[nodiscard]] Horizon horizon() const { return {options.steps, model.steps_per_epoch, backend.nodes()}; }
 
-  const Method& method;
+  const MethodConfig& method;
   Backend& backend;
   ModelInfo model;
   std::shared_ptr<const Graph> graph;  // connects the groups; shared by all nodes

@@ -22,7 +22,7 @@ namespace {
 
 namespace fs = std::filesystem;
 
-// Throws Error if the log that a resumed run would append to is in another format version.
+// Throws RuntimeError if the log that a resumed run would append to is in another format version.
 void check_existing_log(const fs::path& directory) {
   fs::path path = directory / "run.jsonl.partial";
   if (!fs::exists(path)) path = directory / "run.jsonl";

@@ -20,8 +20,9 @@ std::optional<long> last_logged_step(const std::filesystem::path& directory,
 // Writes the log files. A WriteError in one file does not keep the others from being written.
 class RunDirectory : public Sink {
  public:
-  // Opens the files at once, so that an unwritable directory throws Error before training. If `resume_step`
-  // is set, keeps the existing records up to that step; throws Error if they are in another format version.
+  // Opens the files at once, so that an unwritable directory throws RuntimeError before training. If
+  // `resume_step` is set, keeps the existing records up to that step; throws RuntimeError if they are in
+  // another format version.
   explicit RunDirectory(const std::filesystem::path& directory, std::optional<long> resume_step = {});
 
   void on_start(const RunInfo& info) override;

@@ -29,7 +29,7 @@ std::uint32_t checksum(std::string_view bytes, std::uint32_t before = 0) {
   return crc32c(std::as_bytes(std::span(bytes)), before);
 }
 
-// Returns the size of the header line. Throws Error unless it names the current format version.
+// Returns the size of the header line. Throws RuntimeError unless it names the current format version.
 std::size_t check_header(std::string_view bytes, const std::string& path) {
   const std::size_t end = bytes.find('\n');
   if (!bytes.starts_with(magic) || end == std::string_view::npos)

@@ -17,8 +17,8 @@ using StateVisitor = std::function<void(Archive&)>;
 
 // Writes the file atomically and durably.
 void write_state(const std::filesystem::path& file, const StateVisitor& state);
-// Throws Error if the file is truncated, corrupt or in another format version (before restoring anything), or
-// if it belongs to a different run.
+// Throws RuntimeError if the file is truncated, corrupt or in another format version (before restoring
+// anything), or if it belongs to a different run.
 void read_state(const std::filesystem::path& file, const StateVisitor& state);
 
 // The names and shapes of a model's parameters and buffers.

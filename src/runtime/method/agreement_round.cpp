@@ -5,7 +5,7 @@
 namespace tacit {
 namespace {
 
-std::uint32_t extension_fingerprint(const Method& method, const Graph& graph) {
+std::uint32_t extension_fingerprint(const MethodConfig& method, const Graph& graph) {
   const std::array parts = {method.topology->is_extension() ? graph.fingerprint() | 1U : 0,
                             method.gradients->fingerprint, method.codec->fingerprint,
                             method.global_codec->fingerprint};

@@ -12,7 +12,7 @@ class AgreementRound {
 
   // Sends this node's period and fingerprint if they have not been compared since they could last change.
   void open();
-  // Throws Error if the nodes disagree.
+  // Throws RuntimeError if the nodes disagree.
   void close();
   [[nodiscard]] bool must_wait() const { return round_.status.sent_in(node_.phase); }
 

@@ -15,7 +15,7 @@ AverageScalars::AverageScalars(NodeContext& node)
 // An optimizer like Adam divides by the gradient's noise, which has already lengthened an update by the
 // square root of its samples. The weight of a lookahead round supplies only the other root.
 double AverageScalars::next_weight() const {
-  const Method& method = node_.method;
+  const MethodConfig& method = node_.method;
   const bool lacks_update = node_.batch.out_of_data || node_.update_rejected;
   const bool may_abstain = lacks_update && !node_.config.push_sum;
   const long long count = std::max(node_.stats.samples, may_abstain ? 0LL : 1LL);
@@ -104,7 +104,7 @@ void AverageScalars::update_scale() {
 }
 
 AverageStats AverageScalars::statistics(double consensus_distance) const {
-  const Schedule& schedule = *node_.method.schedule;
+  const ScheduleConfig& schedule = *node_.method.schedule;
   const long step = node_.batch.step;
   const int nodes = node_.engine.size();
   const double drift = schedule.wants_consensus_distance ? consensus_distance : std::nan("");

@@ -10,9 +10,9 @@ namespace tacit {
 
 // A global average of the model. A blocking round runs its three stages in one step, and DelayedRound spreads
 // them over several. At most one round is open at a time.
-class Average {
+class GlobalAverage {
  public:
-  virtual ~Average() = default;
+  virtual ~GlobalAverage() = default;
 
   // Sends the model. A delayed round may keep a copy of it in `snapshot` until it has been applied.
   virtual void send(Buffer snapshot) = 0;
@@ -75,7 +75,7 @@ class AverageScalars {
   Cost cost;  // of the open round
 
  private:
-  // Method::average_scalars() of these are sent.
+  // MethodConfig::average_scalars() of these are sent.
   enum Scalar : unsigned char {
     votes_a,
     votes_b,

@@ -7,7 +7,7 @@ namespace tacit {
 
 // Averages the model, or one fragment of it, with any codec, and applies the outer optimizer. One pass over
 // the fragment fills the all-reduce's buffer, and a second one applies the result.
-class AveragingRound final : public Average {
+class AveragingRound final : public GlobalAverage {
  public:
   AveragingRound(NodeContext& node, AverageScalars& scalars);
 

@@ -9,11 +9,11 @@ constexpr std::size_t small_model_size = 100;
 
 // The subject of the checks, and the warnings that they have produced.
 struct Checker {
-  const Method& method;
+  const MethodConfig& method;
   const TaskTraits& task;
   const int nodes;
   const Recipe& recipe = method.recipe;
-  const Schedule& schedule = *method.schedule;
+  const ScheduleConfig& schedule = *method.schedule;
   const int group_count = nodes / static_cast<int>(recipe.group_size);
   std::unique_ptr<Graph> graph = nullptr;  // set by check_nodes() if the method gossips
   std::vector<std::string> warnings = {};
@@ -227,7 +227,7 @@ struct Checker {
 
   // A delayed round all-gathers whole messages, and n - 1 of them can exceed the traffic of a dense
   // all-reduce.
-  void check_gathered(const Codec& codec) {
+  void check_gathered(const CodecConfig& codec) {
     if (codec.element_type || codec.is_summable || nodes < 2 || recipe.delay == 0) return;
     const auto dense = static_cast<double>(task.layout.size() * sizeof(float));
     const double gathered = static_cast<double>(codec.message_bytes(task.layout)) * (nodes - 1);
@@ -257,7 +257,7 @@ struct Checker {
 
   void check_gradient_codec() {
     if (!method.all_reduces_gradients()) return;
-    const Codec& codec = *method.gradients;
+    const CodecConfig& codec = *method.gradients;
     const std::string& name = recipe.gradients.name;
     if (codec.decodes_correction) check_corrected_gradients();
     if ((codec.decodes_correction || name == "sign") && task.layout.size() < small_model_size) {
@@ -270,7 +270,7 @@ struct Checker {
   }
 
   void check_gossip_codec() {
-    const Codec& codec = *method.codec;
+    const CodecConfig& codec = *method.codec;
     if (recipe.consensus_step_size == 0)
       fail("consensus_step_size: 0 disables mixing; use a value above 0 and at most 1");
     if (!method.gossips()) {
@@ -306,7 +306,7 @@ struct Checker {
   }
 
   void check_global_codec() {
-    const Codec& codec = *method.global_codec;
+    const CodecConfig& codec = *method.global_codec;
     if (!method.averages_differences()) return;
     const std::string& name = recipe.global_codec.name;
     if (!schedule.averages_parameters) {
@@ -411,7 +411,7 @@ struct Checker {
 
 }  // namespace
 
-std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes) {
+std::vector<std::string> check(const MethodConfig& method, const TaskTraits& task, int nodes) {
   Checker checker{method, task, nodes};
   checker.check_nodes();
   checker.check_delay();

@@ -112,7 +112,8 @@ void DenseAllReduce::close() {
   finite_ = true;
 }
 
-SlicedAllReduce::SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine)
+SlicedAllReduce::SlicedAllReduce(const CodecConfig& codec, const Layout& layout, Outbox& outbox,
+                                 Engine& engine)
     : codec_(codec), engine_(engine), outbox_(outbox) {
   for (const Fragment& slice : split_layout(layout, engine.size())) {
     slices_.push_back({slice.range(), {codec, slice.layout, engine}});
@@ -219,7 +220,7 @@ void SlicedAllReduce::serialize(Archive& archive) {
   std::copy_n(padded.begin(), residual_.size(), residual_.begin());
 }
 
-CompressedAllReduce::CompressedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox,
+CompressedAllReduce::CompressedAllReduce(const CodecConfig& codec, const Layout& layout, Outbox& outbox,
                                          Engine& engine)
     : codec_(codec),
       engine_(engine),

@@ -96,7 +96,7 @@ struct Outbox {
 // worth of data, regardless of the number of ranks.
 class SlicedAllReduce {
  public:
-  SlicedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
+  SlicedAllReduce(const CodecConfig& codec, const Layout& layout, Outbox& outbox, Engine& engine);
 
   void open(const AllReduceInput& input);
   // Completes the current pass. Returns true if it has sent the second pass.
@@ -117,7 +117,7 @@ class SlicedAllReduce {
   void post(std::span<const std::size_t> ends, std::span<const double> scalars);
   void send_slice_mean();
 
-  const Codec& codec_;
+  const CodecConfig& codec_;
   Engine& engine_;
   Outbox& outbox_;
   std::vector<Slice> slices_;  // by rank
@@ -139,7 +139,7 @@ class SlicedAllReduce {
 // The buffers and scalars of an input must stay valid until the last pass has completed.
 class CompressedAllReduce {
  public:
-  CompressedAllReduce(const Codec& codec, const Layout& layout, Outbox& outbox, Engine& engine);
+  CompressedAllReduce(const CodecConfig& codec, const Layout& layout, Outbox& outbox, Engine& engine);
 
   // Return the all-reduce and the engine operation of a codec that is an element-wise cast.
   [[nodiscard]] DenseAllReduce& dense() { return dense_; }
@@ -168,7 +168,7 @@ class CompressedAllReduce {
   void post();
   void decode_gathered();
 
-  const Codec& codec_;
+  const CodecConfig& codec_;
   Engine& engine_;
   Outbox& outbox_;
   const bool can_exclude_nodes_;

@@ -9,7 +9,7 @@ namespace tacit {
 // flight.
 class DelayedRound {
  public:
-  DelayedRound(NodeContext& node, GossipRound& gossip, Average& average, AverageScalars& scalars)
+  DelayedRound(NodeContext& node, GossipRound& gossip, GlobalAverage& average, AverageScalars& scalars)
       : node_(node), gossip_(gossip), average_(average), scalars_(scalars) {}
 
   // Sends the model in the round that the current step opens.
@@ -34,7 +34,7 @@ class DelayedRound {
 
   NodeContext& node_;
   GossipRound& gossip_;
-  Average& average_;
+  GlobalAverage& average_;
   AverageScalars& scalars_;
   RoundStatus status_;
   RoundType kind_ = RoundType::none;

@@ -33,7 +33,9 @@ class GradientRound {
 
  private:
   [[nodiscard]] bool reads_gradient() const;
-  [[nodiscard]] const Codec& global_codec() const { return node_.method.gradient_codec(node_.rounds.due); }
+  [[nodiscard]] const CodecConfig& global_codec() const {
+    return node_.method.gradient_codec(node_.rounds.due);
+  }
   // Returns whether the current step's gradient stays in the storage.
   [[nodiscard]] bool is_in_storage() const { return is_global_ && stored_.supports(global_codec()); }
   [[nodiscard]] bool is_finite();

@@ -17,7 +17,7 @@ namespace tacit {
 //
 // In a PyTorch job, the front end holds those vectors and runs the passes (`run_in_storage`; see tacit_pass).
 // For all other callers, this class does (`run_on_parameters`).
-class LookaheadRound final : public Average {
+class LookaheadRound final : public GlobalAverage {
  public:
   LookaheadRound(NodeContext& node, AverageScalars& scalars);
 

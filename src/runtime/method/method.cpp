@@ -4,22 +4,22 @@
 
 namespace tacit {
 
-Method Method::with(const Recipe& other) const {
+MethodConfig MethodConfig::with(const Recipe& other) const {
   return make_method(other, make_inner);
 }
 
-double Method::lr(long step, const Horizon& horizon) const {
+double MethodConfig::lr(long step, const Horizon& horizon) const {
   const double base_lr = inner->lr(step, horizon.steps);
   if (lr_scale == LrScale::none) return base_lr;
   return base_lr * (lr_scale == LrScale::linear ? horizon.nodes : std::sqrt(horizon.nodes));
 }
 
-const Codec& Method::gradient_codec(SyncAction due) const {
+const CodecConfig& MethodConfig::gradient_codec(SyncAction due) const {
   return due == SyncAction::gradients && gradients->decodes_correction ? *exact : *gradients;
 }
 
-bool Method::is_dense() const {
-  const auto is_exact = [](const Codec& used) { return used.element_type == DType::float32; };
+bool MethodConfig::is_dense() const {
+  const auto is_exact = [](const CodecConfig& used) { return used.element_type == DType::float32; };
   const bool compresses =
       !is_exact(*codec) || !is_exact(*global_codec) || !(is_exact(*gradients) || gradients->two_means);
   const bool has_partial_rounds =
@@ -31,25 +31,25 @@ bool Method::is_dense() const {
   return !compresses && !has_partial_rounds && !keeps_vectors && !adapts;
 }
 
-double Method::gradient_buckets(const Layout& layout) const {
+double MethodConfig::gradient_buckets(const Layout& layout) const {
   const auto bucket = static_cast<double>(gradients->bucket_elements);
   return bucket > 0 ? std::ceil(static_cast<double>(layout.size()) / bucket) : 1;
 }
 
-GossipMode Method::gossip_mode() const {
+GossipMode MethodConfig::gossip_mode() const {
   const auto dtype = codec->element_type;
   if (!dtype) return GossipMode::choco;
   return *dtype == DType::float32 ? GossipMode::exact : GossipMode::quantized;
 }
 
-Method make_method(const Recipe& recipe, InnerFactory make_inner) {
-  Method method;
+MethodConfig make_method(const Recipe& recipe, InnerFactory make_inner) {
+  MethodConfig method;
   method.recipe = recipe;
   method.global_codec = codecs().make(recipe.global_codec);
   const bool is_cast = method.global_codec->element_type.has_value();
   method.topology = topologies().make(recipe.topology);
   method.schedule = schedules().make(recipe.schedule);
-  const Spec fallback{method.schedule->adapts_to_link ? "bf16" : "dense", {}};
+  const ParsedSpec fallback{method.schedule->adapts_to_link ? "bf16" : "dense", {}};
   method.gradients = codecs().make(method.all_reduces_gradients() ? recipe.gradients
                                    : is_cast                      ? recipe.global_codec
                                                                   : fallback);

@@ -30,14 +30,14 @@ enum class OuterOn : unsigned char { averages, gossip };
 
 using InnerFactory = std::function<std::unique_ptr<InnerOptimizer>(const Recipe&)>;
 
-struct Method {
+struct MethodConfig {
   Recipe recipe;
-  std::unique_ptr<Codec>
+  std::unique_ptr<CodecConfig>
       gradients;  // if the recipe has none: bf16 for `auto`, else global_codec if that is a cast, else dense
-  std::unique_ptr<Topology> topology;
-  std::unique_ptr<Schedule> schedule;
-  std::unique_ptr<Codec> codec, global_codec;
-  std::unique_ptr<Codec> exact;  // dense fp32, used within groups and for exact averages
+  std::unique_ptr<TopologyConfig> topology;
+  std::unique_ptr<ScheduleConfig> schedule;
+  std::unique_ptr<CodecConfig> codec, global_codec;
+  std::unique_ptr<CodecConfig> exact;  // dense fp32, used within groups and for exact averages
   std::unique_ptr<OuterOptimizer> outer;
   std::unique_ptr<InnerOptimizer> inner;
   InnerFactory make_inner;
@@ -48,7 +48,7 @@ struct Method {
   bool looks_ahead = false, rescales = false;
 
   // Returns the method of another recipe for the same training loop.
-  [[nodiscard]] Method with(const Recipe& other) const;
+  [[nodiscard]] MethodConfig with(const Recipe& other) const;
   // Returns the inner learning rate, scaled for the number of nodes.
   [[nodiscard]] double lr(long step, const Horizon& horizon) const;
   // Returns whether nodes mix parameters with neighbors between global averages.
@@ -77,7 +77,7 @@ struct Method {
   [[nodiscard]] bool is_dense() const;
   // Returns the codec for a gradient average. A warm-up must keep the models equal, so it bypasses a codec
   // that only corrects local gradients.
-  [[nodiscard]] const Codec& gradient_codec(SyncAction due) const;
+  [[nodiscard]] const CodecConfig& gradient_codec(SyncAction due) const;
   [[nodiscard]] GossipMode gossip_mode() const;
   // Returns whether a global average sends the difference from the shared model instead of the model.
   [[nodiscard]] bool averages_differences() const { return global_codec->element_type != DType::float32; }
@@ -92,7 +92,7 @@ struct Method {
 
 // Returns whether an all-reduce uses SlicedAllReduce. With two nodes, or in a delayed round, each node
 // gathers the whole messages of the others instead.
-inline bool uses_slices(const Codec& codec, int nodes, bool is_delayed) {
+inline bool uses_slices(const CodecConfig& codec, int nodes, bool is_delayed) {
   return !codec.element_type && !codec.is_summable && nodes > 2 && !is_delayed;
 }
 
@@ -103,11 +103,11 @@ struct TaskTraits {
   bool is_iid = true;  // all nodes sample from the same distribution
 };
 
-// Throws Error for an unknown policy or argument.
-Method make_method(const Recipe& recipe, InnerFactory make_inner);
-// Validates a method. Throws Error, with a suggested fix, for combinations that cannot work, and returns
-// warnings for those that rarely work well.
-std::vector<std::string> check(const Method& method, const TaskTraits& task, int nodes);
+// Throws RuntimeError for an unknown policy or argument.
+MethodConfig make_method(const Recipe& recipe, InnerFactory make_inner);
+// Validates a method. Throws RuntimeError, with a suggested fix, for combinations that cannot work, and
+// returns warnings for those that rarely work well.
+std::vector<std::string> check(const MethodConfig& method, const TaskTraits& task, int nodes);
 
 // The parts of a checkpoint that remain valid when a run resumes with a different recipe.
 struct ReusableState {

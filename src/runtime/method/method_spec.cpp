@@ -13,11 +13,11 @@ namespace {
 constexpr const char* empty_recipe_name = "custom";
 
 // A path need not be a valid name, unless it has arguments.
-Spec parse_method(const std::string& method) {
+ParsedSpec parse_method(const std::string& method) {
   if (method.ends_with(".toml")) return {method, {}};
   try {
     return parse_spec(method);
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     fail("{}; write a method like 'gossip-pga(period=8, topology=ring)'", error.what());
   }
 }
@@ -43,7 +43,7 @@ bool is_recipe_key(const std::string& name) {
 }
 
 struct ComponentParameter {
-  Spec Recipe::*key;
+  ParsedSpec Recipe::*key;
   std::string name, qualified_name;
 };
 
@@ -52,7 +52,7 @@ std::vector<ComponentParameter> parameters_of(const Recipe& recipe) {
   const Recipe defaults;
   std::vector<ComponentParameter> all;
   for (const RecipeKey& key : recipe_keys()) {
-    const auto* const field = std::get_if<Spec Recipe::*>(&key.field);
+    const auto* const field = std::get_if<ParsedSpec Recipe::*>(&key.field);
     if (field == nullptr || (*field != &Recipe::inner && recipe.**field == defaults.**field)) continue;
     for (const Parameter& parameter : component_parameters(recipe, *field))
       all.push_back({*field, parameter.name, fmt::format("{}.{}", key.name, parameter.name)});
@@ -85,7 +85,7 @@ void set_parameter(Recipe& recipe, const std::string& method, const Argument& ar
 // An extension may name a parameter like a key. The name means the key once the parameter has its value.
 void check_unambiguous_key(const Recipe& recipe, const std::string& method, const std::string& name) {
   for (const RecipeKey& key : recipe_keys()) {
-    const auto* const field = std::get_if<Spec Recipe::*>(&key.field);
+    const auto* const field = std::get_if<ParsedSpec Recipe::*>(&key.field);
     if (field == nullptr || key.name == name || !is_extension((recipe.**field).name)) continue;
     if (std::ranges::count(component_parameters(recipe, *field), name, &Parameter::name) >
         std::ranges::count((recipe.**field).args, name, &Argument::name)) {
@@ -97,8 +97,8 @@ void check_unambiguous_key(const Recipe& recipe, const std::string& method, cons
 
 }  // namespace
 
-std::vector<Parameter> component_parameters(const Recipe& recipe, Spec Recipe::*key) {
-  const Spec& spec = recipe.*key;
+std::vector<Parameter> component_parameters(const Recipe& recipe, ParsedSpec Recipe::*key) {
+  const ParsedSpec& spec = recipe.*key;
   if (key == &Recipe::topology) return topologies().parameters(spec);
   if (key == &Recipe::schedule) return schedules().parameters(spec);
   if (key == &Recipe::outer) return outer_optimizers().parameters(spec);
@@ -110,7 +110,7 @@ std::vector<Parameter> component_parameters(const Recipe& recipe, Spec Recipe::*
 
 // Keys come first, so that a parameter may belong to a component that the same spec selects.
 Recipe load_recipe(const std::string& method, const std::function<void(Recipe&)>& prepare) {
-  const Spec spec = parse_method(method);
+  const ParsedSpec spec = parse_method(method);
   Recipe recipe = base_recipe(spec.name);
   if (prepare) prepare(recipe);
   for (const Argument& argument : spec.args) {

@@ -39,13 +39,13 @@ bool Node::averages_exactly() const {
   return context_.rounds.due == SyncAction::exact && !has_external_state();
 }
 
-Average& Node::blocking_average() {
+GlobalAverage& Node::blocking_average() {
   if (context_.config.storage_transfers) return storage_average_;
   return averages_exactly() ? averaging_ : delayed_average();
 }
 
-Average& Node::delayed_average() {
-  return lookahead_ ? static_cast<Average&>(*lookahead_) : averaging_;
+GlobalAverage& Node::delayed_average() {
+  return lookahead_ ? static_cast<GlobalAverage&>(*lookahead_) : averaging_;
 }
 
 // Returns the buffer that receives the script's model. The gradient buffer is free after the update.
@@ -251,7 +251,7 @@ bool Node::touches_model() const {
 
 void Node::open_round() {
   agreement_.close();
-  const Method& method = context_.method;
+  const MethodConfig& method = context_.method;
   const StepRounds& rounds = context_.rounds;
   const bool averages_now = rounds.starts == RoundType::average;  // which makes drift estimates obsolete
   if (const auto drift = drift_round_.close(); drift && !averages_now)

@@ -27,7 +27,7 @@ class Node {
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
 
-  [[nodiscard]] const Method& method() const { return context_.method; }
+  [[nodiscard]] const MethodConfig& method() const { return context_.method; }
   [[nodiscard]] Engine& engine() const { return context_.engine; }
   // Returns whether the parameters are only in a training script's tensors. If so, parameters() and model()
   // are empty, and chunks() gives access to them.
@@ -77,7 +77,7 @@ class Node {
   void count_weight_decay(std::span<const double> decays) { context_.weight_decay.add_step(lr(), decays); }
   // Returns whether the rounds of this step read or write the parameters.
   [[nodiscard]] bool touches_model() const;
-  // Follows every begin_update(). Throws Error if the parameters are no longer finite.
+  // Follows every begin_update(). Throws RuntimeError if the parameters are no longer finite.
   void end_update();
   // Applies a delayed round that is due, then opens the parameter rounds of this step.
   void open_round();
@@ -159,8 +159,8 @@ class Node {
  private:
   void begin_step();
   [[nodiscard]] bool averages_exactly() const;
-  [[nodiscard]] Average& blocking_average();
-  [[nodiscard]] Average& delayed_average();
+  [[nodiscard]] GlobalAverage& blocking_average();
+  [[nodiscard]] GlobalAverage& delayed_average();
   void scale_stored_update(double factor);
   [[nodiscard]] Buffer fetch_buffer() const;
   void adopt_fetched();
@@ -185,7 +185,7 @@ class Node {
   AgreementRound agreement_;
   ScalarRound voting_;    // for methods without a global round to piggyback votes on
   RoundStatus blocking_;  // of a gossip or averaging round that completes within its step
-  Average* blocking_average_ = nullptr;
+  GlobalAverage* blocking_average_ = nullptr;
   PeriodStats sent_stats_;           // with that round
   std::vector<double> step_decays_;  // see InnerStep::weight_decays
   DetachedBuffer resync_model_;      // the copy of the parameters that is being averaged

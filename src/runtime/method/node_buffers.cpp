@@ -15,18 +15,18 @@ std::size_t stride_of(std::size_t size) {
 }
 
 // Returns whether gossip mixes into a second buffer and swaps it with x.
-bool swaps_buffers(const Method& method, BufferConfig config) {
+bool swaps_buffers(const MethodConfig& method, BufferConfig config) {
   if (!method.gossips() || method.recipe.delay > 0 || method.gossip_mode() != GossipMode::exact) return false;
   return !config.in_place || method.correction != Correction::none || method.outer_on == OuterOn::gossip;
 }
 
-bool has_shared_model(const Method& method) {
+bool has_shared_model(const MethodConfig& method) {
   return method.outer->needs_shared_model || method.schedule->wants_consensus_distance ||
          method.averages_differences();
 }
 
 // Returns whether a method reads the parameters only to send them, and writes only the results of rounds.
-bool can_work_in_storage(const Method& method, BufferConfig config) {
+bool can_work_in_storage(const MethodConfig& method, BufferConfig config) {
   if (method.correction != Correction::none || method.schedule->wants_drift) return false;
   if (!method.gossips()) return true;
   return config.in_place && !config.push_sum && !has_shared_model(method) && method.recipe.delay == 0 &&
@@ -35,12 +35,12 @@ bool can_work_in_storage(const Method& method, BufferConfig config) {
 }
 
 // Returns whether every round leaves the whole new model in `received`.
-bool receives_reference(const Method& method, BufferConfig config) {
+bool receives_reference(const MethodConfig& method, BufferConfig config) {
   const Recipe& recipe = method.recipe;
   return config.in_storage && recipe.delay == 0 && !is_streaming(recipe);
 }
 
-std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& layout) {
+std::size_t buffer_size(const MethodConfig& method, BufferKind kind, const Layout& layout) {
   if (kind == BufferKind::drift) return (layout.size() + 1) / 2;
   if ((kind != BufferKind::delayed_round && kind != BufferKind::result) || method.gossips())
     return layout.size();
@@ -52,7 +52,7 @@ std::size_t buffer_size(const Method& method, BufferKind kind, const Layout& lay
 
 }  // namespace
 
-void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
+void visit_buffers(const MethodConfig& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit) {
   if (config.storage_transfers) return;
   if (config.state_in_storage) {
@@ -110,7 +110,7 @@ Buffer NodeBuffers::all_inner() const {
 }
 
 BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engine) {
-  const Method& method = settings.method;
+  const MethodConfig& method = settings.method;
   ModelStorage* const storage = settings.storage;
   BufferConfig config{settings.graph.stochasticity() == Stochasticity::columns,
                       storage != nullptr && engine.sends_copies(), engine.is_elastic()};
@@ -127,7 +127,7 @@ BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engi
   return config;
 }
 
-std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& method, BufferConfig config,
+std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const MethodConfig& method, BufferConfig config,
                                                               const Layout& layout) {
   std::vector<std::pair<std::string, std::size_t>> sizes;
   NodeBuffers buffers;
@@ -148,7 +148,7 @@ Buffer NodeBuffers::allocate_owned(std::size_t size) {
 }
 
 // Owned buffers are allocated separately, so that each can outlive the node on its own.
-NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout,
+NodeBuffers allocate_buffers(const MethodConfig& method, BufferConfig config, const Layout& layout,
                              Engine& engine) {
   NodeBuffers buffers;
   const std::size_t stride = stride_of(layout.size());

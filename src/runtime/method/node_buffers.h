@@ -103,14 +103,15 @@ Buffer buffer_over(std::span<std::byte> memory, std::size_t size);
 BufferConfig make_buffer_config(const NodeSettings& settings, const Engine& engine);
 
 // Returns the names and sizes of a node's buffers, in memory order.
-std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const Method& method, BufferConfig config,
+std::vector<std::pair<std::string, std::size_t>> buffer_sizes(const MethodConfig& method, BufferConfig config,
                                                               const Layout& layout);
 
 // Called for each buffer that a node needs, with its name in checkpoints.
 using BufferVisitor = std::function<void(const std::string& name, BufferKind kind, Buffer& buffer)>;
-void visit_buffers(const Method& method, BufferConfig config, NodeBuffers& buffers,
+void visit_buffers(const MethodConfig& method, BufferConfig config, NodeBuffers& buffers,
                    const BufferVisitor& visit);
 
-NodeBuffers allocate_buffers(const Method& method, BufferConfig config, const Layout& layout, Engine& engine);
+NodeBuffers allocate_buffers(const MethodConfig& method, BufferConfig config, const Layout& layout,
+                             Engine& engine);
 
 }  // namespace tacit

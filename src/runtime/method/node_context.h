@@ -37,7 +37,7 @@ struct NodeContext {
   // Steps the outer optimizer on one chunk. The new model replaces both the shared model and `average`.
   void step_outer(Chunk chunk, Buffer average, Buffer sent = {}) const;
   // Returns whether an update that started from `before` may be sent, and sets `update_rejected`. Unless the
-  // storage checks updates, throws Error if the norm is not finite.
+  // storage checks updates, throws RuntimeError if the norm is not finite.
   bool accepts_update(double squared_norm, Buffer before);
   bool accepts_update(const UpdateNorm& norm);
   // Runs an operation of the storage, and returns it with its results.
@@ -50,7 +50,7 @@ struct NodeContext {
   void observe_wait_fraction(double sum_of_terms);
   [[noreturn]] void fail_not_finite(std::string_view subject) const;
 
-  const Method& method;
+  const MethodConfig& method;
   const Layout& layout;
   const Horizon horizon;
   Engine& engine;

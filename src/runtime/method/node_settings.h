@@ -90,7 +90,7 @@ class ModelStorage {
 
 // The settings of a node. The referenced objects must outlive it.
 struct NodeSettings {
-  const Method& method;
+  const MethodConfig& method;
   const Graph& graph;  // connects the groups
   const Layout& layout;
   Horizon horizon;

@@ -29,10 +29,10 @@ struct Setter {
   const RecipeKey& key;
   std::string_view text;
 
-  void operator()(Spec Recipe::*field) const {
+  void operator()(ParsedSpec Recipe::*field) const {
     try {
       recipe.*field = parse_spec(text);
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       fail("{}: {}; expected a spec string such as {} = \"{}\"", key.name, error.what(), key.name,
            get(Recipe{}, key));
     }
@@ -61,7 +61,7 @@ struct Setter {
 struct Getter {
   const Recipe& recipe;
 
-  std::string operator()(Spec Recipe::*field) const { return print(recipe.*field); }
+  std::string operator()(ParsedSpec Recipe::*field) const { return print(recipe.*field); }
   std::string operator()(long Recipe::*field) const { return std::to_string(recipe.*field); }
   std::string operator()(double Recipe::*field) const { return fmt::format("{}", recipe.*field); }
   std::string operator()(std::string Recipe::*field) const { return recipe.*field; }
@@ -89,7 +89,7 @@ bool is_fraction_key(const RecipeKey& key) {
   return std::holds_alternative<double Recipe::*>(key.field);
 }
 
-// Returns a TOML value as text. Throws Error if its type does not match the key.
+// Returns a TOML value as text. Throws RuntimeError if its type does not match the key.
 std::string text_of(const toml::node& node, const RecipeKey& key) {
   const bool number = is_integer_key(key) || is_fraction_key(key);
   if (const auto* integer = node.as_integer(); integer != nullptr && number)
@@ -193,7 +193,7 @@ Recipe parse_recipe(std::string_view text, std::string_view origin) {
     try {
       const RecipeKey& key = find_key(unescape_utf8(name.str()));
       set(recipe, key.name, text_of(node, key));
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       fail("{}, line {}: {}", origin, node.source().begin.line, error.what());
     }
   }

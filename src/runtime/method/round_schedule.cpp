@@ -41,7 +41,7 @@ std::vector<Fragment> split_layout(const Layout& layout, long count) {
   return fragments;
 }
 
-RoundSchedule::RoundSchedule(const Method& method, const Horizon& horizon)
+RoundSchedule::RoundSchedule(const MethodConfig& method, const Horizon& horizon)
     : method_(method),
       horizon_(horizon),
       spacing_(method.schedule->min_period / method.recipe.fragments),

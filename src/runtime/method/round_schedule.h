@@ -68,7 +68,7 @@ struct PeriodStep {
 
 class RoundSchedule {
  public:
-  RoundSchedule(const Method& method, const Horizon& horizon);
+  RoundSchedule(const MethodConfig& method, const Horizon& horizon);
   // Restarts the schedule at `step`.
   void begin(long step);
 
@@ -110,7 +110,7 @@ class RoundSchedule {
     return !method_.gossips() && !is_streaming(method_.recipe);
   }
 
-  const Method& method_;
+  const MethodConfig& method_;
   const Horizon horizon_;
   const long spacing_;  // steps between fragments
   std::unique_ptr<ScheduleState> state_;

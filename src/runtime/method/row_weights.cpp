@@ -29,7 +29,7 @@ float from_code(std::byte code) {
 
 // Visits the embeddings and the output layer, which is taken to be the last of the other matrices.
 template <class Visit>
-void for_each_weighted(const Method& method, const Layout& layout, const Visit& visit) {
+void for_each_weighted(const MethodConfig& method, const Layout& layout, const Visit& visit) {
   if (!method.rescales || !method.inner->normalizes_updates()) return;
   const TensorInfo* output = nullptr;
   for (const TensorInfo& tensor : layout.tensors) {
@@ -43,7 +43,7 @@ void for_each_weighted(const Method& method, const Layout& layout, const Visit& 
   if (output != nullptr) visit(*output);
 }
 
-std::size_t weighted_rows(const Method& method, const Layout& layout) {
+std::size_t weighted_rows(const MethodConfig& method, const Layout& layout) {
   std::size_t rows = 0;
   for_each_weighted(method, layout, [&](const TensorInfo& tensor) { rows += tensor.rows; });
   return rows;
@@ -62,7 +62,7 @@ RowWeights::RowWeights(NodeContext& node)
   });
 }
 
-std::size_t RowWeights::scalar_count(const Method& method, const Layout& layout, double message_bytes) {
+std::size_t RowWeights::scalar_count(const MethodConfig& method, const Layout& layout, double message_bytes) {
   const auto affordable = static_cast<std::size_t>(message_fraction * message_bytes) / sizeof(double);
   return std::min(
       {affordable + 1, max_scalars, (weighted_rows(method, layout) + sizeof(double) - 1) / sizeof(double)});

@@ -19,7 +19,7 @@ class RowWeights {
   explicit RowWeights(NodeContext& node);
 
   // Returns how many scalars accompany a message of the given size.
-  static std::size_t scalar_count(const Method& method, const Layout& layout, double message_bytes);
+  static std::size_t scalar_count(const MethodConfig& method, const Layout& layout, double message_bytes);
 
   // `share` is this node's fraction of the mean.
   [[nodiscard]] std::span<const tacit_rows> matrices(float share);

@@ -38,7 +38,8 @@ class SparseAllReduce {
   // Returns the mean size of the first message to each rank, without the padding at cuts.
   [[nodiscard]] double message_bytes() const;
   void add_sent(Chunk chunk, float weight, Buffer sum) const;
-  // Waits for the messages, and throws Error if one is malformed. Returns false if it has sent a second pass.
+  // Waits for the messages, and throws RuntimeError if one is malformed. Returns false if it has sent a
+  // second pass.
   bool receive();
   // Returns this node's fraction of the last mean to which it has contributed.
   [[nodiscard]] float own_share() const { return static_cast<float>(own_share_); }
@@ -103,7 +104,7 @@ class SparseAllReduce {
 
   NodeContext& node_;
   RowWeights& rows_;
-  const Codec& codec_;
+  const CodecConfig& codec_;
   double own_share_;
   double effective_nodes_;
   std::vector<Chunk> chunks_;

@@ -46,7 +46,7 @@ void StorageAverage::apply() {
   node_.mass = 1;
 }
 
-bool StorageGradients::supports(const Codec& codec) const {
+bool StorageGradients::supports(const CodecConfig& codec) const {
   if (node_.storage == nullptr) return false;
   return node_.config.storage_transfers || (codec.two_means && node_.storage->runs_operations());
 }
@@ -59,7 +59,7 @@ bool StorageGradients::measure() {
   return true;
 }
 
-void StorageGradients::open(const Codec& codec, std::span<double> scalars, double weight) {
+void StorageGradients::open(const CodecConfig& codec, std::span<double> scalars, double weight) {
   rule_ = codec.two_means;
   if (rule_) own_means_ = rule_->encode(own_sums_, node_.layout.size());
   means_ = own_means_;

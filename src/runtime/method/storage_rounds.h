@@ -26,7 +26,7 @@ class WeightedScalars {
 
 // A blocking average of the model, which the storage transfers. A failure ends the run, so there is nothing
 // to roll back.
-class StorageAverage final : public Average {
+class StorageAverage final : public GlobalAverage {
  public:
   StorageAverage(NodeContext& node, AverageScalars& scalars) : node_(node), scalars_(scalars), sums_(node) {}
 
@@ -53,11 +53,11 @@ class StorageGradients {
   explicit StorageGradients(NodeContext& node) : node_(node), sums_(node) {}
 
   // Returns whether a storage can run an all-reduce with this codec.
-  [[nodiscard]] bool supports(const Codec& codec) const;
+  [[nodiscard]] bool supports(const CodecConfig& codec) const;
   // Returns whether the gradient is finite.
   bool measure();
   // See WeightedScalars.
-  void open(const Codec& codec, std::span<double> scalars, double weight);
+  void open(const CodecConfig& codec, std::span<double> scalars, double weight);
   void close() { relative_weight_ = sums_.close(); }
   void apply();
 

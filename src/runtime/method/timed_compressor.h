@@ -11,7 +11,7 @@ namespace tacit {
 // A Compressor that charges its work to the engine's clock. The codec and the engine must outlive it.
 class TimedCompressor {
  public:
-  TimedCompressor(const Codec& codec, const Layout& layout, Engine& engine)
+  TimedCompressor(const CodecConfig& codec, const Layout& layout, Engine& engine)
       : codec_(codec), engine_(engine), compressor_(codec.make_compressor(layout)) {}
 
   void encode(int pass, const StepKeys& keys, const CodecInput& input, Bytes& out) {
@@ -21,7 +21,7 @@ class TimedCompressor {
   void receive_pass(int pass, ByteView mean) { compressor_->receive_pass(pass, mean); }
   void serialize(Archive& archive) { compressor_->serialize(archive); }
 
-  // Decode messages in order. If one is malformed, they throw Error and leave the buffer undefined.
+  // Decode messages in order. If one is malformed, they throw RuntimeError and leave the buffer undefined.
   void add(ByteView message, float weight, Buffer sum) const {
     compressor_->decode(message, weight, sum.span());
     charge(codec_.decode_cost, sum.size, message.size());
@@ -36,7 +36,7 @@ class TimedCompressor {
     engine_.charge_copy(cost.copied_bytes(static_cast<double>(elements), static_cast<double>(message_bytes)));
   }
 
-  const Codec& codec_;
+  const CodecConfig& codec_;
   Engine& engine_;
   std::unique_ptr<Compressor> compressor_;
 };

@@ -8,13 +8,13 @@
 namespace tacit {
 namespace {
 
-std::size_t followed_tensors(const Method& method, const Layout& layout) {
+std::size_t followed_tensors(const MethodConfig& method, const Layout& layout) {
   return method.rescales && method.inner->normalizes_updates() ? layout.tensors.size() : 0;
 }
 
 }  // namespace
 
-WeightDecay::WeightDecay(const Method& method, const Layout& layout)
+WeightDecay::WeightDecay(const MethodConfig& method, const Layout& layout)
     : layout_(layout),
       own_(followed_tensors(method, layout)),
       mean_(own_),
@@ -23,7 +23,7 @@ WeightDecay::WeightDecay(const Method& method, const Layout& layout)
   ranges_.reserve(own_.size());
 }
 
-std::size_t WeightDecay::scalar_count(const Method& method, const Layout& layout) {
+std::size_t WeightDecay::scalar_count(const MethodConfig& method, const Layout& layout) {
   constexpr std::size_t per_scalar = sizeof(double) / sizeof(std::uint16_t);
   return (followed_tensors(method, layout) + per_scalar - 1) / per_scalar;
 }

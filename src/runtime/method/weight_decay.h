@@ -18,10 +18,10 @@ namespace tacit {
 class WeightDecay {
  public:
   // Ignores all steps unless the method scales its updates. The layout must outlive the object.
-  WeightDecay(const Method& method, const Layout& layout);
+  WeightDecay(const MethodConfig& method, const Layout& layout);
 
   // Returns how many scalars accompany a message.
-  static std::size_t scalar_count(const Method& method, const Layout& layout);
+  static std::size_t scalar_count(const MethodConfig& method, const Layout& layout);
 
   // Adds a step that has multiplied tensor k by 1 - lr * coefficients[k]. An empty list stands for zeros.
   void add_step(double lr, std::span<const double> coefficients);

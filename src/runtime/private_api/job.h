@@ -128,6 +128,9 @@ int tacit_job_is_restarting(const tacit_job* job);
  * failed, and 0 to the others. */
 int tacit_job_claim_report(tacit_job* job);
 
+/* Reports that this rank is about to fail, and that a restart would fail in the same way. */
+int tacit_job_forbid_restart(tacit_job* job);
+
 /* Waits until all ranks have finished. A rank that exits afterwards has not failed. Collective. */
 int tacit_job_end(tacit_job* job);
 

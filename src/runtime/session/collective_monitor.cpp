@@ -194,7 +194,7 @@ void CollectiveMonitor::abort_run(const std::string& reason) {
 }
 
 void CollectiveMonitor::throw_if_aborted() const {
-  if (!failure_.empty()) throw Error(failure_, ErrorKind::other);
+  if (!failure_.empty()) throw RuntimeError(failure_, ErrorKind::other);
 }
 
 }  // namespace tacit

@@ -35,12 +35,12 @@ class CollectiveMonitor {
 
   // Calls `Backend::rendezvous` and reports the ranks that are late for it.
   void rendezvous(const std::vector<ConfigEntry>& entries);
-  // Restarts the counters for the current members. Throws Error after a mismatch.
+  // Restarts the counters for the current members. Throws RuntimeError after a mismatch.
   void begin_generation();
-  // Counts a step of the script. Throws Error after a mismatch.
+  // Counts a step of the script. Throws RuntimeError after a mismatch.
   void count_step();
-  // Returns once all ranks have entered `call` after the same step. Throws Error if they never will. `step`
-  // is used in messages only.
+  // Returns once all ranks have entered `call` after the same step. Throws RuntimeError if they never will.
+  // `step` is used in messages only.
   void expect_all_ranks(const std::string& call, long step, const Sum& sum, const Limit& limit);
   // Records that the script has entered end(), and so makes no more steps or collective calls.
   void end();

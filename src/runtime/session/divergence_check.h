@@ -16,7 +16,7 @@ std::uint64_t model_checksum(std::size_t first, std::span<const float> values);
 
 // Compares checksums of the shared model: of one slice every few rounds, and of the whole model at the end.
 // A slice's checksums are read only when the next ones are due, so training does not wait for them. All
-// functions are collective. If the models differ, all ranks throw the same Error. Lives as long as one
+// functions are collective. If the models differ, all ranks throw the same RuntimeError. Lives as long as one
 // engine.
 class DivergenceCheck {
  public:

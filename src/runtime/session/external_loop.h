@@ -44,7 +44,7 @@ class ExternalLoop {
   void call_between_steps(const char* operation, const std::function<void()>& call);
 
   // Takes part in the other ranks' rounds until all are out of data. All ranks then hold the same model.
-  // Throws Error if their shared models differ.
+  // Throws RuntimeError if their shared models differ.
   const Summary& end();
   // Asks to leave a run that may continue without this rank. Returns true once the other ranks have received
   // its updates; until then the script must keep making steps.

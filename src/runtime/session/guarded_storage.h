@@ -24,7 +24,7 @@ class GuardedStorage final : public ModelStorage {
   // The references must outlive the storage.
   struct Context {
     const LoopSettings& settings;
-    const Method& method;
+    const MethodConfig& method;
     const Backend& backend;
     const ScriptProgress& progress;
     StepEvents& events;

@@ -39,7 +39,7 @@ constexpr std::size_t max_segment_size = std::size_t{1} << 23;  // bounds the en
 
 }  // namespace
 
-Resync::Resync(const Method& method, Node& node, Engine& engine, Local local)
+Resync::Resync(const MethodConfig& method, Node& node, Engine& engine, Local local)
     : method_(method),
       node_(node),
       engine_(engine),

@@ -54,7 +54,7 @@ class Resync {
     // that the change is logged even if this rank fails next.
     std::function<void(const MembershipChange&)> on_reported;
   };
-  Resync(const Method& method, Node& node, Engine& engine, Local local);
+  Resync(const MethodConfig& method, Node& node, Engine& engine, Local local);
 
   // Completes the open round and starts the next. Returns false if there is none.
   bool next(long step);
@@ -81,7 +81,7 @@ class Resync {
   [[nodiscard]] MembershipChange make_record(double interrupted_generation, double step) const;
   bool average(std::size_t index);
 
-  const Method& method_;
+  const MethodConfig& method_;
   Node& node_;
   Engine& engine_;
   const Local local_;

@@ -10,7 +10,7 @@ namespace tacit {
 namespace {
 
 // Returns the recipe with a fallback for a group size or topology that does not fit this number of nodes.
-Recipe fit_recipe(const Method& method, int nodes) {
+Recipe fit_recipe(const MethodConfig& method, int nodes) {
   Recipe recipe = method.recipe;
   if (nodes % recipe.group_size != 0) recipe.group_size = 1;
   if (method.topology->validate(nodes / static_cast<int>(recipe.group_size)))

@@ -48,7 +48,7 @@ class RunState {
   std::vector<int> members_;          // member ids, by rank
   std::map<int, MemberState> saved_;  // by member id
   MembershipLog changes_;
-  std::optional<Method> fallback_method_;  // set if the recipe does not fit the current number of nodes
+  std::optional<MethodConfig> fallback_method_;  // set if the recipe does not fit the current number of nodes
   std::optional<RunConfig> current_;
 };
 

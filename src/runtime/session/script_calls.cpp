@@ -37,7 +37,8 @@ struct LoadVote {
   long step = 0;
 };
 
-// Returns whether any rank's state is foreign. Throws Error on all ranks unless all can load the same step.
+// Returns whether any rank's state is foreign. Throws RuntimeError on all ranks unless all can load the same
+// step.
 bool vote_to_load(ScriptRun& run, const LoadVote& own) {
   enum Field : std::size_t { readable, foreign, step };
   expect_all_ranks(run, "loading a state");

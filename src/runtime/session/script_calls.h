@@ -17,8 +17,8 @@ void save(ExternalLoop& loop, const std::filesystem::path& file);
 // its state unless all could read theirs. A later error ends the run.
 bool load(ExternalLoop& loop, const std::filesystem::path& file);
 
-// Waits until all ranks exit after the same step without having called `end`. Throws Error, and fails the
-// run, if a rank keeps training or if no rank completes a step for `timeout_s`.
+// Waits until all ranks exit after the same step without having called `end`. Throws RuntimeError, and fails
+// the run, if a rank keeps training or if no rank completes a step for `timeout_s`.
 void exit_barrier(ExternalLoop& loop, double timeout_s);
 
 }  // namespace tacit::script

@@ -17,7 +17,8 @@ void check_script_options(const tcp::JobOptions& options) {
     fail(
         "with --trusted-network, a job cannot continue without a machine; use --max-restarts instead of "
         "--min-nodes");
-  const Method method = make_method(load_script_recipe(options.method), [](const auto&) { return nullptr; });
+  const MethodConfig method =
+      make_method(load_script_recipe(options.method), [](const auto&) { return nullptr; });
   if (method.optimizer_state != OptimizerStatePolicy::keep)
     fail("sites do not share their optimizers' state; choose another --method");
   if (method.schedule->depends_on_run_length({.steps_per_epoch = options.steps_per_epoch}) &&

@@ -4,7 +4,8 @@
 
 namespace tacit {
 
-// Throws Error, in terms of the launcher's flags, if a PyTorch script cannot train with the options' method.
+// Throws RuntimeError, in terms of the launcher's flags, if a PyTorch script cannot train with the options'
+// method.
 void check_script_options(const tcp::JobOptions& options);
 
 }  // namespace tacit

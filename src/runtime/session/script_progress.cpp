@@ -16,7 +16,7 @@ void ScriptProgress::set_step(long step) {
 
 void ScriptProgress::set_script_step(long step) {
   script_.step = step;
-  state_ = State::running;
+  state_ = ProgressStage::running;
 }
 
 bool ScriptProgress::begin_step(const LoopBatch& batch) {

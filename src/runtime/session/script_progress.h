@@ -23,14 +23,14 @@ class ScriptProgress {
   // Returns the number of steps that the script has begun.
   [[nodiscard]] long script_step() const { return script_.step; }
   [[nodiscard]] bool is_behind() const { return script_.step < run_.step; }
-  [[nodiscard]] bool has_started() const { return state_ != State::starting; }
+  [[nodiscard]] bool has_started() const { return state_ != ProgressStage::starting; }
   // Returns whether the script has loaded a state since the last `set_step`.
-  [[nodiscard]] bool has_loaded() const { return state_ == State::loaded; }
+  [[nodiscard]] bool has_loaded() const { return state_ == ProgressStage::loaded; }
 
   // Sets the run's step, and after a load also the script's.
   void set_step(long step);
   void set_script_step(long step);
-  void mark_loaded() { state_ = State::loaded; }
+  void mark_loaded() { state_ = ProgressStage::loaded; }
 
   // Counts a step of the script. Returns false if the run has completed it already.
   [[nodiscard]] bool begin_step(const LoopBatch& batch);
@@ -53,13 +53,13 @@ class ScriptProgress {
   [[nodiscard]] bool is_out_of_data() const { return is_out_of_data_; }
 
  private:
-  enum class State : unsigned char { starting, running, loaded };
+  enum class ProgressStage : unsigned char { starting, running, loaded };
   struct StepCounters {
     long step = 0;
     long averages = 0;  // completed after that step
   };
 
-  State state_ = State::starting;
+  ProgressStage state_ = ProgressStage::starting;
   StepCounters run_, script_;
   long agreed_generation_ = 1;
   bool has_averaged_ = false;

@@ -78,7 +78,7 @@ ScriptRun::ScriptRun(const LoopSettings& run_settings, Backend& run_backend, Mod
 ScriptRun::~ScriptRun() {
   if (has_ended()) return;
   try {
-    attempt([this] { throw Error(exited_early()); });
+    attempt([this] { throw RuntimeError(exited_early()); });
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the other ranks have been notified
   }
 }
@@ -125,12 +125,12 @@ bool ScriptRun::attempt(const std::function<void()>& action) {
       action();
       return true;
     } catch (...) {
-      if (state_ != State::open) throw;
+      if (state_ != RunStage::open) throw;
       abandon_generation();
       return false;
     }
   } catch (...) {
-    state_ = State::ended;
+    state_ = RunStage::ended;
     failure_ = std::current_exception();
     log.close();
     throw;
@@ -139,7 +139,7 @@ bool ScriptRun::attempt(const std::function<void()>& action) {
 
 // Handles the current exception. Returns only if that is a membership change.
 void ScriptRun::abandon_generation() {
-  state_ = State::closed;
+  state_ = RunStage::closed;
   keep_average();
   try {
     backend.abandon_engine(generation_ ? std::move(generation_->synchronizer) : nullptr);
@@ -150,7 +150,7 @@ void ScriptRun::abandon_generation() {
 
 ScriptRun::GenerationState& ScriptRun::connect() {
   if (is_connected()) return *generation_;
-  state_ = State::open;
+  state_ = RunStage::open;
   Engine& engine = backend.open_engine();
   collectives.begin_generation();
   member_ = backend.members()[static_cast<std::size_t>(backend.first_rank())];
@@ -175,7 +175,7 @@ void ScriptRun::finish() {
   if (generation_->divergence && !generation_->synchronizer->has_left())
     generation_->divergence->check_model();
   backend.close_engine();
-  state_ = State::ended;
+  state_ = RunStage::ended;
   generation_->synchronizer = nullptr;
   const Summary summary = run_state_->finish();
   log.close();

@@ -64,7 +64,7 @@ class ScriptRun {
   // Continues from the averaged model if the script has not restored its own.
   void keep_average();
 
-  [[nodiscard]] bool has_ended() const { return state_ == State::ended; }
+  [[nodiscard]] bool has_ended() const { return state_ == RunStage::ended; }
   [[nodiscard]] bool has_failed() const { return failure_ != nullptr; }
   void throw_if_failed() const;
   // Returns the error that the other ranks get if this one exits too early.
@@ -75,7 +75,7 @@ class ScriptRun {
   ModelStorage& storage;
   CollectiveMonitor collectives{backend};
   ScriptProgress progress;
-  Method method;
+  MethodConfig method;
   VisibleMembership membership;
   std::vector<std::string> member_names;  // by rank
   StepEvents events;
@@ -84,7 +84,7 @@ class ScriptRun {
   StopFlag stop;
 
  private:
-  enum class State : unsigned char {
+  enum class RunStage : unsigned char {
     closed,  // no engine is open
     open,    // from the attempt to open an engine until it is closed or abandoned
     ended,
@@ -98,7 +98,7 @@ class ScriptRun {
   std::optional<RunConfig> config_;
   std::optional<RunState> run_state_;
   std::optional<GenerationState> generation_;
-  State state_ = State::closed;
+  RunStage state_ = RunStage::closed;
   std::exception_ptr failure_;  // the exception that has ended the run
   int member_;                  // this rank's member id
 };

@@ -66,7 +66,7 @@ class Synchronizer final : public NodeState {
   void warn(const std::string& text);
   // Saves or loads the node's complete state. Must be called between steps.
   void serialize(Archive& archive);
-  // Throws Error if the state in `archive` is for another task or recipe. serialize() does this first.
+  // Throws RuntimeError if the state in `archive` is for another task or recipe. serialize() does this first.
   void check_recipe(Archive& archive) const;
   void check_task(Archive& archive) const;
   // Starts training at `step` with fresh state; see LocalTask::initialize.

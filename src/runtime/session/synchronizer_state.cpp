@@ -17,7 +17,7 @@ void Synchronizer::initialize() {
   if (logged_step_ == step_ || !is_log_step()) stage_ = Stage::batch;
 }
 
-// Saves the hash of `text`, or throws Error if the loaded hash differs. `what` completes the message.
+// Saves the hash of `text`, or throws RuntimeError if the loaded hash differs. `what` completes the message.
 void Synchronizer::check_hash(Archive& archive, const char* key, const std::string& text,
                               const char* what) const {
   const auto expected = static_cast<std::int64_t>(fnv1a(text));

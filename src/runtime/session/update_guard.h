@@ -19,8 +19,8 @@ class UpdateGuard {
   // The references must outlive the guard. `names` identify the ranks in errors and `warnings`.
   UpdateGuard(Engine& engine, std::vector<std::string> names, std::vector<std::string>& warnings);
 
-  // Returns whether the update may be sent. All ranks must call this in the same steps. Throws Error if this
-  // rank's updates keep being rejected.
+  // Returns whether the update may be sent. All ranks must call this in the same steps. Throws RuntimeError
+  // if this rank's updates keep being rejected.
   bool accepts(long step, const UpdateNorm& update);
   // Returns whether the update is small enough to be accepted regardless of the other ranks. Does not
   // communicate.

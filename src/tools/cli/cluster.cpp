@@ -20,7 +20,7 @@ std::string synthetic_task_spec(double parameters) {
   return fmt::format("quadratic(dim={:.0f}, rows={:.0f})", rows * std::ceil(parameters / rows), rows);
 }
 
-SimSettings resolve_sim_settings(const ClusterFlags& flags, const Spec& backend) {
+SimSettings resolve_sim_settings(const ClusterFlags& flags, const ParsedSpec& backend) {
   if (backend.name != "sim") {
     fail(
         "backend: {} is not a simulated network; use sim(...), or --network FILE with the output of "
@@ -66,10 +66,10 @@ void add_methods(const ClusterFlags& flags, ClusterSetup& setup) {
     try {
       Recipe recipe = load_recipe(name);
       if (!flags.inner.empty()) recipe.inner = parse_spec(flags.inner);
-      Method method = make_method(recipe);
+      MethodConfig method = make_method(recipe);
       check(method, setup.task->traits(), setup.cluster.backend.nodes);
       setup.methods.emplace_back(name, std::move(method));
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       if (!flags.recipes.empty()) throw;
       setup.skipped[name] = error.what();
     }
@@ -113,7 +113,7 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags) {
 
 ClusterSetup resolve_cluster_flags(const ClusterFlags& flags) {
   ClusterSetup setup;
-  const Spec backend = parse_spec(flags.backend);
+  const ParsedSpec backend = parse_spec(flags.backend);
   setup.cluster.backend = resolve_sim_settings(flags, backend);
   setup.task = tasks().make(flags.parameters ? synthetic_task_spec(*flags.parameters) : flags.task);
   setup.cluster.overlap_gradients = flags.parameters || setup.task->reports_gradient_progress();

@@ -28,12 +28,12 @@ void add_cluster_flags(CLI::App& app, ClusterFlags& flags);
 struct ClusterSetup {
   std::unique_ptr<Task> task;
   Cluster cluster;
-  std::vector<std::pair<std::string, Method>> methods;
+  std::vector<std::pair<std::string, MethodConfig>> methods;
   std::map<std::string, std::string> skipped;  // inapplicable recipes, with the reason
 };
 
-// Throws Error for invalid flags. An inapplicable recipe is an error only if it was named; otherwise it is
-// skipped.
+// Throws RuntimeError for invalid flags. An inapplicable recipe is an error only if it was named; otherwise
+// it is skipped.
 ClusterSetup resolve_cluster_flags(const ClusterFlags& flags);
 
 // Returns a description such as "16 nodes, links of 1 Gbit/s and 50 us".

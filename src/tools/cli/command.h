@@ -32,7 +32,7 @@ void add_report_command(CLI::App& program);
 void add_watch_command(CLI::App& program);
 void add_plan_command(CLI::App& program);
 
-// Throws Error for an unknown flag, suggesting the closest known one.
+// Throws RuntimeError for an unknown flag, suggesting the closest known one.
 [[noreturn]] void reject_unknown_flag(const CLI::App& app, const std::string& command,
                                       const std::string& flag);
 

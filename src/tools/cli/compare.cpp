@@ -85,7 +85,7 @@ class Comparison {
       if (candidate.recipe.seed != candidates_.front().recipe.seed)
         fail(
             "compare: all methods train on the same data, so they need the same seed; use --seed or --seeds");
-      const Run run(workload_of(candidate), candidate.name, candidate.recipe, options_);
+      const TaskRun run(workload_of(candidate), candidate.name, candidate.recipe, options_);
       if (is_primary()) warn(run.info);
     }
   }
@@ -139,12 +139,12 @@ class Comparison {
 
   void rendezvous() const {
     const ExitOnSignal exit_on_signal;
-    Run(workload_, candidates_.front().name, candidates_.front().recipe, options_).rendezvous();
+    TaskRun(workload_, candidates_.front().name, candidates_.front().recipe, options_).rendezvous();
     if (is_primary()) fmt::print(stderr, "{}", format_members(workload_.backend->processes()));
   }
 
   // Returns whether to stop. The result is the same on all processes.
-  [[nodiscard]] bool should_stop(const Run& run) const {
+  [[nodiscard]] bool should_stop(const TaskRun& run) const {
     run.rendezvous();
     return workload_.backend->broadcast(stop_flag().raised() ? "stop" : "continue") == "stop";
   }
@@ -156,12 +156,12 @@ class Comparison {
     candidate.tuned = tune(*grid_, [&](double value) {
       Recipe recipe = candidate.recipe;
       adjust(recipe, grid_->key, value);
-      const Run run(workload_of(candidate), candidate.name, recipe, quiet);
+      const TaskRun run(workload_of(candidate), candidate.name, recipe, quiet);
       if (should_stop(run)) return unknown;
       double loss = unknown;
       try {
         loss = run.train(std::span<Sink* const>(), stop_flag()).last.loss;
-      } catch (const Error& error) {
+      } catch (const RuntimeError& error) {
         fmt::print(stderr, "{}: {}\n", candidate.name, error.what());
       }
       if (is_primary()) {
@@ -179,7 +179,7 @@ class Comparison {
 
   // Returns false if a signal arrived before the run started.
   bool run_candidate(ComparedMethod& candidate, const std::filesystem::path& directory) const {
-    const Run run(workload_of(candidate), candidate.name, candidate.recipe, options_);
+    const TaskRun run(workload_of(candidate), candidate.name, candidate.recipe, options_);
     if (should_stop(run)) return false;
     try {
       std::optional<RunDirectory> files;
@@ -193,7 +193,7 @@ class Comparison {
       candidate.runs.push_back(run.train(sinks, stop_flag()));
       if (is_primary()) warn(candidate.runs.back());
       if (candidate.runs.size() == 1) candidate.curve = curve.records();
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       fmt::print(stderr, "{} did not finish: {}\n", candidate.name, error.what());
     }
     return true;
@@ -333,8 +333,8 @@ void dry_run(const CompareFlags& flags) {
     const Workload cluster = make_workload(flags.task, resolve_backend(flags), {}, recipe.seed);
     if (!cluster.is_primary()) return;
     const Workload single = method == one_worker ? redistribute(cluster, 1, recipe.seed) : Workload{};
-    const Run run(method == one_worker ? single : cluster, method_name(method), recipe,
-                  resolve_options(flags));
+    const TaskRun run(method == one_worker ? single : cluster, method_name(method), recipe,
+                      resolve_options(flags));
     warn(run.info);
     if (flags.json) {
       documents.push_back(dry_run_json(run));

@@ -36,7 +36,7 @@ template <class Check>
 Diagnosis result_or_error(const Check& check) {
   try {
     return check();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return {Json{{"error", error.what()}}, error.what()};
   }
 }

@@ -41,8 +41,8 @@ void read_run_header(const fs::path& directory, TrainedModel& trained) {
   trained.seed = info.value("seed", 0L);
 }
 
-// Locates the model in a run directory (finished or not), a checkpoint directory or a file. Throws Error if
-// there is none.
+// Locates the model in a run directory (finished or not), a checkpoint directory or a file. Throws
+// RuntimeError if there is none.
 TrainedModel find_trained_model(const fs::path& path) {
   TrainedModel trained;
   trained.model = path;

@@ -35,14 +35,14 @@ double finite_number(const std::string& text) {
   return CLI::detail::lexical_cast(text, value) && std::isfinite(value) ? value : unknown;
 }
 
-bool is_single_process(const Spec& backend) {
+bool is_single_process(const ParsedSpec& backend) {
   return backend.name == "sim" || backend.name == "threads";
 }
 
 // Returns the links and the step time of a run, if they are known before it starts.
-std::optional<Cluster> known_cluster(const Run& run) {
+std::optional<Cluster> known_cluster(const TaskRun& run) {
   if (!run.backend.simulated()) return std::nullopt;
-  const Spec backend = parse_spec(run.info.backend);
+  const ParsedSpec backend = parse_spec(run.info.backend);
   Args args(backend);
   const SimSettings cluster = parse_sim_settings(args);
   const bool is_calibrated =
@@ -55,13 +55,13 @@ struct DryRun {
   bool knows_traffic;
 };
 
-DryRun predict_run(const Run& run) {
+DryRun predict_run(const TaskRun& run) {
   const std::optional<Cluster> cluster = known_cluster(run);
   return {footprint(run.method, run.task.layout(), run.horizon(), cluster ? &*cluster : nullptr),
           cluster || !run.method.schedule->adapts_to_link};
 }
 
-void print_traffic(const Footprint& cost, const Schedule& schedule) {
+void print_traffic(const Footprint& cost, const ScheduleConfig& schedule) {
   fmt::print("messages/step/node  {}\n", format_cell(cost.messages_per_step));
   fmt::print("bytes/step/node     {}\n", format_cell(cost.bytes_per_step, 6));
   if (cost.message) return fmt::print("on this link        {}\n\n", choice_text(cost));
@@ -169,7 +169,7 @@ std::string resolve_backend(const RunFlags& flags) {
   const Identity identity = manual_start ? Identity{} : resolve_identity({}, process_environment(), false);
   const std::string default_spec =
       manual_start || identity.size > 1 ? default_backend_for(identity) : "sim(nodes=16)";
-  Spec backend = parse_spec(flags.backend.empty() ? default_spec : flags.backend);
+  ParsedSpec backend = parse_spec(flags.backend.empty() ? default_spec : flags.backend);
   if (identity.size != 1 && is_single_process(backend)) {
     fail(
         "backend: {} runs in a single process, but {} started {} processes, which would train independently; "
@@ -191,7 +191,7 @@ std::string resolve_backend(const RunFlags& flags) {
 }
 
 void require_single_process(const std::string& command, const std::string& backend) {
-  if (const Spec spec = parse_spec(backend); !is_single_process(spec)) {
+  if (const ParsedSpec spec = parse_spec(backend); !is_single_process(spec)) {
     fail(
         "{} runs in a single process and does not support backend {}; use sim, or compare the methods "
         "directly with tacit compare",
@@ -222,7 +222,7 @@ Json choice_json(const Footprint& traffic) {
           {"scatters", traffic.message->scatters}};
 }
 
-Json dry_run_json(const Run& run) {
+Json dry_run_json(const TaskRun& run) {
   const auto [cost, knows_traffic] = predict_run(run);
   Json document = to_json_value(run.info);
   document.erase("step_ms");  // only known once a model has been timed
@@ -237,7 +237,7 @@ Json dry_run_json(const Run& run) {
   return document;
 }
 
-void print_dry_run(const Run& run) {
+void print_dry_run(const TaskRun& run) {
   const RunInfo& info = run.info;
   const auto [cost, knows_traffic] = predict_run(run);
   fmt::print("{} on {}, {} nodes on backend {}, {} steps, {} parameters\n\n", info.name, info.task,

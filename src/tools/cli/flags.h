@@ -40,9 +40,9 @@ Recipe resolve_recipe(const RunFlags& flags, const std::string& method);
 RunOptions resolve_options(const RunFlags& flags);
 
 // Returns the spec string of the requested backend, or of the default for the launcher that started this
-// process. Throws Error for a single-process backend if a launcher started several processes.
+// process. Throws RuntimeError for a single-process backend if a launcher started several processes.
 std::string resolve_backend(const RunFlags& flags);
-// Throws Error unless the backend is single-process and no launcher started additional processes.
+// Throws RuntimeError unless the backend is single-process and no launcher started additional processes.
 void require_single_process(const std::string& command, const std::string& backend);
 
 // Returns the method's name; for a TOML file, this is the file's stem.
@@ -60,7 +60,7 @@ std::string choice_text(const Footprint& traffic);
 Json choice_json(const Footprint& traffic);
 
 // Format the output of --dry-run.
-Json dry_run_json(const Run& run);
-void print_dry_run(const Run& run);
+Json dry_run_json(const TaskRun& run);
+void print_dry_run(const TaskRun& run);
 
 }  // namespace tacit::cli

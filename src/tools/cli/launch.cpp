@@ -114,7 +114,7 @@ tcp::JobOptions job_options(const LaunchFlags& flags) {
   return options;
 }
 
-// Throws Error for a flag that would have no effect on this kind of command.
+// Throws RuntimeError for a flag that would have no effect on this kind of command.
 void reject_unused_flags(const LaunchFlags& flags) {
   const auto reject = [&flags](std::initializer_list<const char*> names, const char* reason) {
     for (const char* name : names) {
@@ -145,7 +145,7 @@ bool is_own_host(const std::string& host) {
       return std::ranges::count(addresses, interface.address) > 0;
     };
     return is_loopback_host(addresses.front()) || std::ranges::any_of(list_interfaces(), has_address);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     return false;
   }
 }
@@ -156,7 +156,7 @@ std::string own_address() {
     const Interface interface =
         choose_interface("", "192.0.2.1", [](const std::string&) { return std::nullopt; });
     if (!interface.loopback) return interface.address;
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): there is no default route
+  } catch (const RuntimeError&) {  // NOLINT(bugprone-empty-catch): there is no default route
   }
   return host_name();
 }

@@ -61,7 +61,7 @@ Json list_keys() {
   for (const RecipeKey& key : recipe_keys()) {
     const bool is_integer = std::holds_alternative<long Recipe::*>(key.field);
     const bool is_real = std::holds_alternative<double Recipe::*>(key.field);
-    const bool is_policy = std::holds_alternative<Spec Recipe::*>(key.field);
+    const bool is_policy = std::holds_alternative<ParsedSpec Recipe::*>(key.field);
     const char* type = is_integer ? "integer" : is_real ? "number" : is_policy ? "spec" : "string";
     entries.push_back(
         {{"name", key.name}, {"help", key.help}, {"type", type}, {"default", get(Recipe{}, key)}});

@@ -41,8 +41,8 @@ class HelpFormatter final : public CLI::Formatter {
   }
 };
 
-// Throws Error if a command has unrecognized arguments. The parser accepts them so that this error can name
-// them.
+// Throws RuntimeError if a command has unrecognized arguments. The parser accepts them so that this error can
+// name them.
 void reject_extra_args(const CLI::App& parent, const std::string& prefix = "") {
   for (const CLI::App* app : parent.get_subcommands()) {
     const std::string name = prefix + app->get_name();
@@ -147,6 +147,6 @@ int main(int argc, char** argv) {
     return tacit::cli::run_program(argc, argv);
   } catch (const std::exception& error) {
     fmt::print(stderr, "tacit: {}\n", error.what());
-    return dynamic_cast<const tacit::Error*>(&error) != nullptr ? 2 : 1;
+    return dynamic_cast<const tacit::RuntimeError*>(&error) != nullptr ? 2 : 1;
   }
 }

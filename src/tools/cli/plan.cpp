@@ -18,7 +18,7 @@
 namespace tacit::cli {
 namespace {
 
-using Methods = std::vector<std::pair<std::string, Method>>;
+using Methods = std::vector<std::pair<std::string, MethodConfig>>;
 
 constexpr std::size_t max_chart_lines = 6;  // per chart, in addition to the baselines
 constexpr int max_chart_nodes = 10'000;
@@ -46,7 +46,7 @@ std::vector<std::string> table_row(const Estimate& estimate, long steps) {
 }
 
 // Returns the time to reach parallel SGD's loss at each bandwidth, with marks at the break-even points.
-Series time_vs_bandwidth(const Planner& planner, const Method& method, const Estimate& estimate) {
+Series time_vs_bandwidth(const Planner& planner, const MethodConfig& method, const Estimate& estimate) {
   Series series{estimate.name, {}, {}};
   const auto steps = static_cast<double>(planner.scenario().steps);
   const auto time_at = [&](double gbit_per_s) {
@@ -83,7 +83,7 @@ Series step_time_vs_nodes(const std::string& name, const StepOn& step_time_on) {
 }
 
 // Returns NaN if the recipe does not support this node count.
-double step_time_on(const Planner& planner, const Method& method, int nodes) {
+double step_time_on(const Planner& planner, const MethodConfig& method, int nodes) {
   const int group_size = static_cast<int>(method.recipe.group_size);
   if (nodes % group_size != 0 || method.topology->validate(nodes / group_size)) return std::nan("");
   return planner.step_s(method, with_nodes(planner.scenario().cluster, nodes));
@@ -163,7 +163,7 @@ std::vector<Chart> plan_charts(const Planner& planner, const Methods& methods,
     if (by_bandwidth.size() > max_chart_lines) break;
     if (!std::isfinite(estimate.time_s(1))) continue;
     const auto is_estimated = [&](const auto& entry) { return entry.first == estimate.name; };
-    const Method& method = std::find_if(methods.begin(), methods.end(), is_estimated)->second;
+    const MethodConfig& method = std::find_if(methods.begin(), methods.end(), is_estimated)->second;
     by_bandwidth.push_back(time_vs_bandwidth(planner, method, estimate));
     by_nodes.push_back(
         step_time_vs_nodes(estimate.name, [&](int nodes) { return step_time_on(planner, method, nodes); }));

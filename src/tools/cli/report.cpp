@@ -38,7 +38,7 @@ void execute(const WatchFlags& flags) {
   std::vector<std::filesystem::path> directories;
   try {
     directories = find_run_directories(flags.runs);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     fmt::print(stderr, "tacit: there is no run in {} yet\n", fmt::join(flags.runs, ", "));
   }
   // Report an unsupported format now instead of serving an empty page.

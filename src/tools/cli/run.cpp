@@ -124,7 +124,7 @@ struct LoggingOptions {
 
 // Trains with logging. The primary process writes and prints, either from the first step or after it takes
 // over from a lost primary.
-Outcome train_with_logging(const Run& run, const std::optional<Cluster>& cluster,
+Outcome train_with_logging(const TaskRun& run, const std::optional<Cluster>& cluster,
                            const LoggingOptions& logging) {
   const bool starts_as_primary = run.backend.first_rank() == 0;
   const auto start_time = std::filesystem::file_time_type::clock::now();
@@ -145,7 +145,7 @@ Outcome train_with_logging(const Run& run, const std::optional<Cluster>& cluster
                                                           : last_logged_step(logging.directory, start_time)));
     try {
       if (!starts_as_primary) serve();
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       fmt::print(stderr, "warning: the live report is no longer available: {}\n", error.what());
     }
     return sinks;
@@ -160,7 +160,7 @@ Outcome train_with_logging(const Run& run, const std::optional<Cluster>& cluster
 // Returns the backend spec. Manually started ranks default to a majority quorum; external launchers stop the
 // whole job on a failure.
 std::string fault_tolerant_backend(const TrainFlags& flags) {
-  Spec backend = parse_spec(resolve_backend(flags));
+  ParsedSpec backend = parse_spec(resolve_backend(flags));
   if (backend.name == "tcp" && backends().has_argument(backend, "rank") &&
       !backends().has_argument(backend, "min_ranks") && !process_environment()("TACIT_MIN_RANKS"))
     backends().set_argument(backend, "min_ranks", Value(std::int64_t{-1}));
@@ -197,7 +197,7 @@ void train_once(const TrainFlags& flags, const std::string& eviction_reason) {
     fail("{}; the job can no longer be reached", eviction_reason);
   const Resumed checkpoint = find_resume_checkpoint(flags, *workload.backend);
   if (checkpoint) options.resume = checkpoint->directory;
-  std::optional<Run> run(std::in_place, workload, name, recipe, options);
+  std::optional<TaskRun> run(std::in_place, workload, name, recipe, options);
   if (workload.is_primary()) warn(run->info);
   if (flags.dry_run && !workload.is_primary()) return;
   if (flags.dry_run) return flags.json ? print_json(dry_run_json(*run)) : print_dry_run(*run);
@@ -266,7 +266,7 @@ void train_and_rejoin(const TrainFlags& flags) {
 void execute(const TrainFlags& flags) {
   try {
     train_and_rejoin(flags);
-  } catch (const Error&) {  // the rendezvous failed, or the directory holds a finished run
+  } catch (const RuntimeError&) {  // the rendezvous failed, or the directory holds a finished run
     const RunOptions options = resolve_options(flags);
     if (previous_stop_reason(flags, options.epochs > 0 ? 0 : options.steps).empty()) throw;
     print_already_finished(flags);

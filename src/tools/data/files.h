@@ -11,7 +11,7 @@
 
 namespace tacit::data {
 
-// Returns the decompressed contents of `path`, or of `path`.gz if `path` does not exist. Throws Error,
+// Returns the decompressed contents of `path`, or of `path`.gz if `path` does not exist. Throws RuntimeError,
 // prefixed with `reader`.
 std::string read_file(const std::string& path, std::string_view reader);
 
@@ -27,7 +27,7 @@ struct IntArrayView {
 };
 
 // Parse the NumPy format (C order) and MNIST's IDX format (unsigned bytes only). The result is a view of
-// `bytes`. Both throw Error naming `file` if it is malformed or its size does not match its shape.
+// `bytes`. Both throw RuntimeError naming `file` if it is malformed or its size does not match its shape.
 IntArrayView parse_npy(std::string_view bytes, const std::string& file);
 IntArrayView parse_idx(std::string_view bytes, const std::string& file);
 

@@ -36,7 +36,7 @@ class ImageSource {
   virtual ~ImageSource() = default;
   // Does not open any file.
   [[nodiscard]] virtual ImageShape shape() const = 0;
-  // Throws Error for invalid files. `key` seeds synthetic data.
+  // Throws RuntimeError for invalid files. `key` seeds synthetic data.
   [[nodiscard]] virtual ImageSets load(Key key) const = 0;
 };
 

@@ -29,8 +29,8 @@ struct SparseRows {
   }
 };
 
-// Labels must be -1/1 or 0/1, and indices 1-based and increasing. '#' starts a comment. Throws Error naming
-// `file` and the line for any other input.
+// Labels must be -1/1 or 0/1, and indices 1-based and increasing. '#' starts a comment. Throws RuntimeError
+// naming `file` and the line for any other input.
 SparseRows parse_libsvm(std::string_view text, const std::string& file);
 SparseRows read_libsvm(const std::string& path);
 

@@ -29,8 +29,8 @@ class AlignedMatrix {
   Memory memory_;
 };
 
-// Throws Error if `bytes` exceeds three quarters of physical memory. The message names the `purpose` and
-// gives `advice` on reducing it.
+// Throws RuntimeError if `bytes` exceeds three quarters of physical memory. The message names the `purpose`
+// and gives `advice` on reducing it.
 void require_memory(double bytes, std::string_view purpose, std::string_view advice);
 
 }  // namespace tacit::data

@@ -21,7 +21,7 @@ struct TextDataset {
 class TextSource {
  public:
   virtual ~TextSource() = default;
-  // Throws Error for invalid files. `key` seeds synthetic data.
+  // Throws RuntimeError for invalid files. `key` seeds synthetic data.
   [[nodiscard]] virtual TextDataset load(Key key) const = 0;
   // May have to read the whole text.
   [[nodiscard]] virtual std::size_t vocab_size() const { return load(Key(0)).vocab_size; }

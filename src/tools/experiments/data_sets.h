@@ -22,7 +22,7 @@ struct DataSet {
 const DataSet& data_set(std::string_view name);
 
 // Downloads a data set into a new subdirectory of `parent`, which appears only once it is complete and
-// verified. A `mirror` is a URL with each file at NAME/FILE. Runs curl and tar. Throws Error.
+// verified. A `mirror` is a URL with each file at NAME/FILE. Runs curl and tar. Throws RuntimeError.
 void download(const DataSet& set, const std::filesystem::path& parent, const std::string& mirror);
 
 }  // namespace tacit::experiments

@@ -40,25 +40,25 @@ struct Experiment {
   std::vector<ExperimentSection> parts;
 };
 
-// Throws Error for unknown keys.
+// Throws RuntimeError for unknown keys.
 Experiment parse_experiment(std::string_view toml, const std::string& origin);
 // Returns whether a file defines rows, which distinguishes an experiment from a recipe.
 bool is_experiment(const std::string& path);
 
 // An error whose message already includes a file and line.
-class LocatedError : public Error {
+class LocatedError : public RuntimeError {
  public:
-  using Error::Error;
+  using RuntimeError::RuntimeError;
 };
 
-// Calls `action` and prefixes any Error with the setting's file and line.
+// Calls `action` and prefixes any RuntimeError with the setting's file and line.
 template <class Action>
 auto with_location(const Setting& setting, const Action& action) {
   try {
     return action();
   } catch (const LocatedError&) {
     throw;
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     throw LocatedError(setting.location + ": " + error.what());
   }
 }
@@ -156,7 +156,7 @@ struct FormulaContext {
 // A formula over the results of an experiment, such as loss[PGA] / loss[gossip] - 1. Evaluation is lazy:
 // X[row], mean(X) and at(STEP, X) evaluate X again for another row, seed or step.
 using Formula = std::function<double(const FormulaContext&)>;
-// Throws Error for a syntax error or an unknown name.
+// Throws RuntimeError for a syntax error or an unknown name.
 Formula parse_formula(std::string_view text);
 
 // Returns the task's spec string, at full size if requested.

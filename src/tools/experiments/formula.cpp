@@ -39,7 +39,7 @@ double steps(FormulaContext context) {
 double averaged(FormulaContext context) {
   const Row* const row = context.current_row();
   if (row == nullptr || !row->runs.empty()) return context.mean_of_field(averaged_fraction);
-  const Method method = make_method(row->recipe);
+  const MethodConfig method = make_method(row->recipe);
   if (method.schedule->is_adaptive) return context.number("paper.averaged");
   Layout layout;
   layout.add("model", 1, 1000);
@@ -152,7 +152,7 @@ double distance_sum(FormulaContext context) {
 // Predicts the training time on the paper's hardware. Only delayed gossip overlaps with computation.
 double hours(FormulaContext context) {
   if (context.current_row() == nullptr) return unknown;
-  const Method method = make_method(context.current_row()->recipe);
+  const MethodConfig method = make_method(context.current_row()->recipe);
   const double fraction = averaged(context);
   const double compute_s = context.number("machine.compute_s");
   const double gossip_s = method.gossips() ? (1 - fraction) * context.number("machine.gossip_s") : 0;
@@ -181,7 +181,7 @@ double comm_cost(const Formulas& arguments, FormulaContext context) {
   const Layout& layout = context.panel->paper_layout;
   if (context.current_row() == nullptr || layout.tensors.empty()) return unknown;
   constexpr long steps = 960;  // a multiple of all constant periods
-  const Method method = make_method(context.current_row()->recipe);
+  const MethodConfig method = make_method(context.current_row()->recipe);
   const int nodes = static_cast<int>(arguments[0](context));
   const Footprint sent = footprint(method, layout, {steps, 0, nodes});
   const bool adapts = method.schedule->is_adaptive && !method.gossips() && sent.period > 0;
@@ -194,8 +194,8 @@ double comm_cost(const Formulas& arguments, FormulaContext context) {
 double codec_s(FormulaContext context) {
   const Layout& layout = context.panel->paper_layout;
   if (context.current_row() == nullptr || layout.tensors.empty()) return unknown;
-  const Method method = make_method(context.current_row()->recipe);
-  const Codec& codec = *method.gradients;
+  const MethodConfig method = make_method(context.current_row()->recipe);
+  const CodecConfig& codec = *method.gradients;
   if (!method.all_reduces_gradients() || codec.element_type) return 0;
   std::vector<float> gradient(layout.size()), residual(codec.needs_error_feedback ? layout.size() : 0),
       sum(layout.size());

@@ -14,8 +14,8 @@ namespace tacit::experiments {
 
 class ResultCache {
  public:
-  // Loads the results of an interrupted experiment, if any. Throws Error if they have an unsupported format
-  // version.
+  // Loads the results of an interrupted experiment, if any. Throws RuntimeError if they have an unsupported
+  // format version.
   explicit ResultCache(const std::filesystem::path& directory);
   static bool has_partial_results(const std::filesystem::path& directory);
   static void remove(const std::filesystem::path& directory);

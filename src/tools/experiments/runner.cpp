@@ -15,7 +15,7 @@ namespace {
 // thread; the first to reach a step records it.
 class RecordingState final : public ScheduleState {
  public:
-  RecordingState(const Horizon& horizon, const Schedule& schedule, std::vector<AverageStats>& consensus)
+  RecordingState(const Horizon& horizon, const ScheduleConfig& schedule, std::vector<AverageStats>& consensus)
       : state_(schedule.start(horizon)), consensus_(consensus) {}
 
   SyncAction at(long step) override { return state_->at(step); }
@@ -64,7 +64,7 @@ struct SharedWorkload {
 // Returns the task on which a row is tuned.
 std::string tuning_task_spec(const FormulaContext& context) {
   if (context.find("validation") == nullptr) return task_spec(context);
-  Spec spec = parse_spec(task_spec(context));
+  ParsedSpec spec = parse_spec(task_spec(context));
   spec.args.push_back({"validation", context.number("validation")});
   return print(spec);
 }
@@ -82,7 +82,7 @@ class RowRunner {
     panel_.by_accuracy = task.has_accuracy() && !task.has_perplexity();
     const Layout layout = task.layout();
     row_.parameters = static_cast<double>(layout.size());
-    const Method method = make_method(row_.recipe);
+    const MethodConfig method = make_method(row_.recipe);
     if (method.all_reduces_gradients())
       row_.message_bytes = static_cast<double>(method.gradients->message_bytes(layout));
   }
@@ -202,13 +202,13 @@ class RowRunner {
     Workload& loaded = shared.workload;
     if (job.recipe.seed != shared.seed) reseed(loaded, shared.seed = job.recipe.seed);
     RunResult result;
-    Method method = make_method(job.recipe);
+    MethodConfig method = make_method(job.recipe);
     if (context_.find("record_consensus") != nullptr) {
-      const Schedule recorded = *method.schedule;
+      const ScheduleConfig recorded = *method.schedule;
       method.schedule = make_schedule<RecordingState>(recorded, recorded, std::ref(result.consensus));
       method.schedule->wants_consensus_distance = true;
     }
-    tacit::Run run(method, *loaded.task, *loaded.shards, *loaded.backend);
+    tacit::TaskRun run(method, *loaded.task, *loaded.shards, *loaded.backend);
     run.info.name = job.name;
     run.info.task = print(loaded.task_spec);
     run.describe_backend(loaded.backend_spec);
@@ -220,7 +220,7 @@ class RowRunner {
     try {
       result.reached_s = run.train(sinks, stop_).reached_s;
       result.records = curve.records();
-    } catch (const Error&) {
+    } catch (const RuntimeError&) {
       result.records = curve.records();
       result.records.emplace_back(result.records.empty() ? LogRecord{} : result.records.back());
       result.records.back().loss = result.records.back().accuracy = unknown;

@@ -20,7 +20,7 @@ class Launcher {
       std::optional<tcp::Roster> roster;
       try {
         roster = await_start(restarts);
-      } catch (const Error& error) {
+      } catch (const RuntimeError& error) {
         if (!failure) throw;
         output_.log(error.what());
         offer_recovery();
@@ -36,13 +36,14 @@ class Launcher {
       const int max_restarts = roster->options.max_restarts;
       // A machine that has spent its restarts on rejoining an elastic job still takes part in the next start.
       const int spent = std::min(restarts, roster->machine(0).restarts);
-      const tcp::Gateway::State state = poll_gateway();
+      const tcp::Gateway::LaunchState state = poll_gateway();
       if (state.has_conflict) {
         constexpr int error_code = 2;  // as if the conflict had been reported before the ranks started
         output_.log(state.stop.value_or(""));
         return finish(error_code);
       }
-      const bool is_final = failure->is_permanent || spent == max_restarts || state.stop;
+      const bool is_final =
+          failure->is_permanent || spent == max_restarts || state.stop || state.is_restart_forbidden;
       if (is_final) {
         repeat_recovery();
         return finish(failure->code);
@@ -62,7 +63,7 @@ class Launcher {
     while (!output_.empty() && !handle_signals(nullptr))
       wait_for({&signals_}, {&output_.out, &output_.err}, 1);
     gateway_.apply(settings_.ranks, restarts);
-    const auto has_ended = [this](const tcp::Gateway::State& state) {
+    const auto has_ended = [this](const tcp::Gateway::LaunchState& state) {
       if (!state.is_invited && !settings_.is_first) offer_recovery();
       output_.err.flush();
       return handle_signals(nullptr) || state.roster;
@@ -114,7 +115,7 @@ class Launcher {
     while (ranks.are_running()) {
       ranks.advance(signals_);
       handle_signals(&ranks);
-      const tcp::Gateway::State state = poll_gateway();
+      const tcp::Gateway::LaunchState state = poll_gateway();
       if (state.is_restart_planned || state.has_conflict) ranks.expect_failure();
       if (state.has_conflict) ranks.signal(SIGKILL);  // the script has not begun
       if (!ranks.are_running()) break;
@@ -136,8 +137,8 @@ class Launcher {
     gateway_.drain(drain_s);
   }
 
-  tcp::Gateway::State poll_gateway() {
-    tcp::Gateway::State state = gateway_.poll();
+  tcp::Gateway::LaunchState poll_gateway() {
+    tcp::Gateway::LaunchState state = gateway_.poll();
     for (const std::string& notice : state.notices) output_.log(notice);
     return state;
   }
@@ -182,7 +183,7 @@ class Launcher {
 int launch(const LaunchSettings& settings, tcp::Gateway& gateway, const std::string& name) {
   try {
     return Launcher(settings, gateway, name).run();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     gateway.stop(fmt::format("the first machine has stopped the job: {}", error.what()));
     throw;
   }

@@ -38,7 +38,7 @@ std::vector<std::string> build_environment(const char* const* inherited, const V
                                            bool is_script);
 
 // Runs the job and returns its exit code: 0, the code of the first failed rank, or 128 + the signal that
-// stopped the launcher. Throws Error if the job cannot be started. `name` is that of the gateway.
+// stopped the launcher. Throws RuntimeError if the job cannot be started. `name` is that of the gateway.
 int launch(const LaunchSettings& settings, tcp::Gateway& gateway, const std::string& name);
 
 }  // namespace tacit::launch

@@ -114,7 +114,7 @@ void simulate(const tacit_simulation& simulation) {
   reseed(workload, recipe.seed);
   RunOptions options{.steps = simulation.steps, .log_every = simulation.log_every};
   if (simulation.output_dir != nullptr) options.output_dir = simulation.output_dir;
-  const Run run(workload, simulation.method, recipe, options);
+  const TaskRun run(workload, simulation.method, recipe, options);
   CallerSink caller(simulation);
   std::vector<Sink*> sinks = {&caller};
   std::optional<RunDirectory> files;

@@ -73,7 +73,7 @@ class Model {
   virtual void evaluate(const Examples& examples, ConstVec x, Vec buffers, Score& score) = 0;
 };
 
-// Throws Error if the libtorch module is unavailable.
+// Throws RuntimeError if the libtorch module is unavailable.
 std::unique_ptr<Model> make_model(const Architecture& architecture);
 // Returns the autograd library and its version, or why it is unavailable and how to install it.
 std::string model_library();

@@ -254,7 +254,7 @@ const Registry<InnerOptimizer>& inner_optimizers() {
   return registry;
 }
 
-Method make_method(const Recipe& recipe) {
+MethodConfig make_method(const Recipe& recipe) {
   return make_method(recipe, [](const Recipe& of) { return inner_optimizers().make(of.inner); });
 }
 

@@ -7,7 +7,8 @@ namespace tacit {
 
 const Registry<InnerOptimizer>& inner_optimizers();
 
-// Constructs a method with the recipe's `inner` optimizer. Throws Error for an unknown policy or argument.
-Method make_method(const Recipe& recipe);
+// Constructs a method with the recipe's `inner` optimizer. Throws RuntimeError for an unknown policy or
+// argument.
+MethodConfig make_method(const Recipe& recipe);
 
 }  // namespace tacit

@@ -23,7 +23,7 @@ struct Analysis {
   Stochasticity stochasticity = Stochasticity::doubly;
 };
 
-// Solves a dense eigenproblem. Throws Error for more than 2048 nodes.
+// Solves a dense eigenproblem. Throws RuntimeError for more than 2048 nodes.
 Analysis analyze(const Graph& graph, int nodes);
 
 }  // namespace tacit

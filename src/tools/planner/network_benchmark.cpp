@@ -162,8 +162,8 @@ TrafficPattern traffic_pattern(const Graph& graph, int nodes) {
 std::vector<std::string> default_topologies() {
   const auto is_required = [](const Parameter& parameter) { return parameter.default_value.empty(); };
   std::vector<std::string> names;
-  for (const RegistryEntry<Topology>& item : topologies().items()) {
-    const auto parameters = Registry<Topology>::parameters(item);
+  for (const RegistryEntry<TopologyConfig>& item : topologies().items()) {
+    const auto parameters = Registry<TopologyConfig>::parameters(item);
     if (std::none_of(parameters.begin(), parameters.end(), is_required)) names.emplace_back(item.name);
   }
   return names;

@@ -101,7 +101,7 @@ int ranks_per_host(const std::vector<std::string>& hosts) {
 }
 
 // Returns the median link within or between hosts. Uses all edges if there is one rank per host.
-Link median_link(const NetworkProfile& profile, int per_host, bool inside) {
+LinkModel median_link(const NetworkProfile& profile, int per_host, bool inside) {
   std::vector<double> latencies, speeds;
   for (const EdgeCost& edge : profile.edges) {
     if (per_host > 1 && (edge.from / per_host == edge.to / per_host) != inside) continue;
@@ -114,7 +114,7 @@ Link median_link(const NetworkProfile& profile, int per_host, bool inside) {
 
 // Derives the cost per message size from an operation that takes `rounds` rounds and in which a node sends
 // `messages` messages.
-Link measured_link(const OperationCost& operation, double rounds, double messages) {
+LinkModel measured_link(const OperationCost& operation, double rounds, double messages) {
   if (operation.sizes.size() < 2 || !(operation.bus_factor > 0)) {
     fail(
         "bench file: cannot fit the cost of `{}`; measure at least two sizes, for example with --sizes "
@@ -123,7 +123,7 @@ Link measured_link(const OperationCost& operation, double rounds, double message
   }
   const LinearCost line = operation.line();
   const double factor = operation.bus_factor / messages;
-  Link link{line.alpha_s / rounds, line.beta_s_per_byte / operation.bus_factor};
+  LinkModel link{line.alpha_s / rounds, line.beta_s_per_byte / operation.bus_factor};
   for (const SizeCost& size : operation.sizes) {
     const double busy_s = std::max(0.0, size.time_s - line.alpha_s) / messages;
     link.transfer_times.push_back({factor * static_cast<double>(size.bytes), busy_s});

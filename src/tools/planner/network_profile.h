@@ -55,7 +55,7 @@ struct NetworkProfile {
 
 // The backend is given as a spec string.
 nlohmann::ordered_json json_of(const NetworkProfile& profile, const std::string& backend);
-// Throws Error naming the missing or invalid field. Does not read the notes or the elapsed time.
+// Throws RuntimeError naming the missing or invalid field. Does not read the notes or the elapsed time.
 NetworkProfile read_network_profile(const std::filesystem::path& file);
 
 // Requires at least two nodes. Models links within hosts separately if all hosts have the same number of

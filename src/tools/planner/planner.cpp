@@ -21,14 +21,14 @@ constexpr double table_budget = 1e7, sweep_budget = 2e5;  // simulation budgets,
 
 constexpr double min_bucket_mb = 0.1;  // smaller buckets are not used in practice
 
-void slow_down(Link& link, double factor) {
+void slow_down(LinkModel& link, double factor) {
   link.s_per_byte *= factor;
   for (TransferTime& time : link.transfer_times) time.busy_s *= factor;
 }
 
 // Returns whether the method all-reduces full gradients (32-bit or 16-bit), so it converges like parallel
 // SGD.
-bool converges_like_parallel(const Method& method) {
+bool converges_like_parallel(const MethodConfig& method) {
   return method.all_reduces_gradients() && method.gradients->element_type && !method.gossips() &&
          !method.schedule->averages_parameters;
 }
@@ -113,8 +113,8 @@ Planner::Planner(Scenario scenario) : scenario_(std::move(scenario)) {
 
 Estimate Planner::estimate_parallel(const std::string& name, const Cluster& cluster) const {
   const Cluster overlapped = with_overlap(cluster);
-  const auto best =
-      std::ranges::min_element(tuned_, {}, [&](const Method& method) { return step_s(method, overlapped); });
+  const auto best = std::ranges::min_element(
+      tuned_, {}, [&](const MethodConfig& method) { return step_s(method, overlapped); });
   Estimate estimate = estimate_cost(name, *best, overlapped);
   if (estimate.nodes > 1) estimate.arguments = fmt::format("gradients={}", print(best->recipe.gradients));
   estimate.known_step_ratio = 1;
@@ -126,12 +126,12 @@ long Planner::steps_within_budget(const Cluster& cluster, double nodes_times_ste
   return std::min(scenario_.steps, std::max(steps, min_simulated_steps));
 }
 
-double Planner::step_s(const Method& method, const Cluster& cluster) const {
+double Planner::step_s(const MethodConfig& method, const Cluster& cluster) const {
   return simulate_timing(method, scenario_.layout, cluster, steps_within_budget(cluster, sweep_budget))
       .step_s();
 }
 
-double Planner::progress_s(const Estimate& estimate, const Method& method, double gbit_per_s) const {
+double Planner::progress_s(const Estimate& estimate, const MethodConfig& method, double gbit_per_s) const {
   const Cluster cluster = with_bandwidth(scenario_.cluster, gbit_per_s);
   Estimate moved = estimate;
   moved.step_s = step_s(method, cluster);
@@ -144,13 +144,14 @@ double Planner::parallel_s(const Cluster& cluster) const {
   const Cluster overlapped = with_overlap(cluster);
   double best_s = std::numeric_limits<double>::infinity();
   const long steps = std::min(min_simulated_steps, scenario_.steps);  // all steps take the same time
-  for (const Method& method : tuned_) {
+  for (const MethodConfig& method : tuned_) {
     best_s = std::min(best_s, simulate_timing(method, scenario_.layout, overlapped, steps).step_s());
   }
   return best_s;
 }
 
-Estimate Planner::estimate_cost(const std::string& name, const Method& method, const Cluster& cluster) const {
+Estimate Planner::estimate_cost(const std::string& name, const MethodConfig& method,
+                                const Cluster& cluster) const {
   const int nodes = cluster.backend.nodes;
   const Timing timing =
       simulate_timing(method, scenario_.layout, cluster, steps_within_budget(cluster, table_budget));
@@ -165,7 +166,7 @@ Estimate Planner::estimate_cost(const std::string& name, const Method& method, c
   return estimate;
 }
 
-Estimate Planner::evaluate(const std::string& name, const Method& method) const {
+Estimate Planner::evaluate(const std::string& name, const MethodConfig& method) const {
   Estimate estimate = estimate_cost(name, method, scenario_.cluster);
   if (converges_like_parallel(method)) estimate.known_step_ratio = 1;
   estimate.faster_range = find_faster_range(estimate, method);
@@ -173,7 +174,7 @@ Estimate Planner::evaluate(const std::string& name, const Method& method) const 
 }
 
 // Scans the bandwidths coarsely, then bisects to find the break-even points.
-BandwidthRange Planner::find_faster_range(const Estimate& estimate, const Method& method) const {
+BandwidthRange Planner::find_faster_range(const Estimate& estimate, const MethodConfig& method) const {
   const auto advantage = [&](std::size_t k) {
     return std::log(parallel_steps_[k] /
                     (min_useful_speedup * progress_s(estimate, method, bandwidths()[k])));

@@ -66,21 +66,22 @@ class Planner {
   [[nodiscard]] double parallel_s(const Cluster& cluster) const;
   // Returns the baseline's step time in seconds at each of bandwidths().
   [[nodiscard]] const std::vector<double>& parallel_steps() const { return parallel_steps_; }
-  [[nodiscard]] Estimate evaluate(const std::string& name, const Method& method) const;
-  [[nodiscard]] double step_s(const Method& method, const Cluster& cluster) const;
+  [[nodiscard]] Estimate evaluate(const std::string& name, const MethodConfig& method) const;
+  [[nodiscard]] double step_s(const MethodConfig& method, const Cluster& cluster) const;
   // Returns Estimate::time_s(1) for another bandwidth.
-  [[nodiscard]] double progress_s(const Estimate& estimate, const Method& method, double gbit_per_s) const;
+  [[nodiscard]] double progress_s(const Estimate& estimate, const MethodConfig& method,
+                                  double gbit_per_s) const;
 
  private:
   [[nodiscard]] long steps_within_budget(const Cluster& cluster, double nodes_times_steps) const;
   // Estimates the traffic and the step time.
-  [[nodiscard]] Estimate estimate_cost(const std::string& name, const Method& method,
+  [[nodiscard]] Estimate estimate_cost(const std::string& name, const MethodConfig& method,
                                        const Cluster& cluster) const;
   [[nodiscard]] Estimate estimate_parallel(const std::string& name, const Cluster& cluster) const;
-  [[nodiscard]] BandwidthRange find_faster_range(const Estimate& estimate, const Method& method) const;
+  [[nodiscard]] BandwidthRange find_faster_range(const Estimate& estimate, const MethodConfig& method) const;
 
   const Scenario scenario_;
-  std::vector<Method> tuned_;  // parallel SGD with several precisions and bucket sizes
+  std::vector<MethodConfig> tuned_;  // parallel SGD with several precisions and bucket sizes
   std::vector<double> parallel_steps_;
   Estimate parallel_, one_machine_;
 };

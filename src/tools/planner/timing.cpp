@@ -106,7 +106,7 @@ class ClockSimulator {
     const Group group{first, 1, exchange.members};
     const double bytes = exchange.bytes + exchange.scalar_bytes;
     if (exchange.kind == CommOp::Kind::all_reduce) return backend_.network.all_reduce_s(group, bytes);
-    const Link& link = backend_.network.link(group);
+    const LinkModel& link = backend_.network.link(group);
     return exchange.members == 1 ? 0 : (exchange.members - 1) * link.busy_s(bytes) + link.latency_s;
   }
 
@@ -142,7 +142,7 @@ class ClockSimulator {
     const auto first_higher = std::upper_bound(to_.begin(), to_.end(), rank) - to_.begin();
     std::rotate(to_.begin(), to_.begin() + first_higher, to_.end());
     for (const int peer : to_) {
-      const Link& link = backend_.network.link(rank, peer);
+      const LinkModel& link = backend_.network.link(rank, peer);
       const double busy_s = link.busy_s(bytes);
       total_.comm_s += busy_s;
       const double departure_s = clocks_[static_cast<std::size_t>(rank)].send(busy_s);
@@ -200,7 +200,7 @@ double compute_imbalance_s(const RankStats& stats) {
   return nodes == 0 ? 0 : (slowest - sum / nodes) * nodes / stats.num_steps();
 }
 
-std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, double imbalance_s) {
+std::string explain_difference(const TimeBreakdown& breakdown, const TaskRun& run, double imbalance_s) {
   const double excess_s = breakdown.waited_s - breakdown.predicted_s;
   if (std::abs(excess_s) < negligible_fraction * breakdown.step_s) return "";
   if (run.method.schedule->is_adaptive) return "the schedule changed its period during the run";
@@ -212,7 +212,7 @@ std::string explain_difference(const TimeBreakdown& breakdown, const Run& run, d
 
 }  // namespace
 
-Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps) {
+Timing simulate_timing(const MethodConfig& method, const Layout& layout, const Cluster& cluster, long steps) {
   const int group_size = static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(cluster.backend.nodes / group_size);
   CommunicationPlan plan(method, layout,
@@ -257,7 +257,7 @@ std::optional<Cluster> probe_cluster(const Workload& workload) {
   return cluster;
 }
 
-TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summary& summary,
+TimeBreakdown time_breakdown(const TaskRun& run, const Cluster& cluster, const Summary& summary,
                              const RankStats& stats) {
   // Count only the steps of this session, excluding the time spent on logging.
   TimeBreakdown result;

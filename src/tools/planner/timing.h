@@ -22,7 +22,7 @@ struct Timing {
 };
 
 // Assumes that loss-adaptive schedules keep their initial period.
-Timing simulate_timing(const Method& method, const Layout& layout, const Cluster& cluster, long steps);
+Timing simulate_timing(const MethodConfig& method, const Layout& layout, const Cluster& cluster, long steps);
 
 // Returns the first host of a cluster, with the nodes that it has.
 Cluster one_machine_of(Cluster cluster);
@@ -37,7 +37,7 @@ struct TimeBreakdown {
   double predicted_s = 0;  // predicted waiting time, given the measured compute and mixing times
   std::string reason;      // why the prediction differs; empty if it is close
 };
-TimeBreakdown time_breakdown(const Run& run, const Cluster& cluster, const Summary& summary,
+TimeBreakdown time_breakdown(const TaskRun& run, const Cluster& cluster, const Summary& summary,
                              const RankStats& stats);
 
 std::string text_of(const TimeBreakdown& breakdown);

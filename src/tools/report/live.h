@@ -12,7 +12,7 @@ class HttpServer;
 class LiveReport {
  public:
   // Serves the runs in `paths`, including runs that start later. `address` is PORT (loopback only) or
-  // ADDRESS:PORT, in which case clients need the token in url(). Throws Error if it cannot listen.
+  // ADDRESS:PORT, in which case clients need the token in url(). Throws RuntimeError if it cannot listen.
   LiveReport(const std::string& address, std::vector<std::string> paths);
   // Sends the final report to connected browsers. Waits at most two seconds for slow clients.
   ~LiveReport();

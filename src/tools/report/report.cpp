@@ -359,7 +359,7 @@ std::string graph_figure(const std::string& topology, int nodes) {
     return fmt::format("<figure>{}<figcaption><h3>{}</h3><p>{}</p></figcaption></figure>\n",
                        nodes <= max_drawn_nodes ? draw_graph(topology, *graph, nodes) : "",
                        escape_html(topology), caption);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     return "";
   }
 }

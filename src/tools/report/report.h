@@ -18,7 +18,7 @@ struct Report {
 // A `headline` replaces the report's own comparison of the runs by their time to a loss.
 Report make_report(std::span<const RunLog* const> runs, const std::string& headline = "");
 
-// Reads the run directories and writes one report. Throws Error on failure.
+// Reads the run directories and writes one report. Throws RuntimeError on failure.
 void write_report(const std::vector<std::filesystem::path>& directories, const std::filesystem::path& file,
                   const std::string& headline = "");
 

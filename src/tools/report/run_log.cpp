@@ -201,7 +201,7 @@ void RunLogReader::parse_line(std::string_view text) {
   if (line.is_object() && !version_checked_) {
     try {
       check_run_format({{"format_version", integer_value(line["format_version"], 1)}}, path_.string());
-    } catch (const Error&) {
+    } catch (const RuntimeError&) {
       reset();  // so that the next call fails too
       throw;
     }

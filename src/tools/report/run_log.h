@@ -43,8 +43,8 @@ class RunLogReader {
  public:
   explicit RunLogReader(std::filesystem::path directory);
 
-  // Reads the records appended since the last call and returns whether anything changed. Throws Error if the
-  // file is missing or has an unsupported format version.
+  // Reads the records appended since the last call and returns whether anything changed. Throws RuntimeError
+  // if the file is missing or has an unsupported format version.
   bool read_new_records();
   [[nodiscard]] const RunLog& log() const { return log_; }
 
@@ -62,8 +62,8 @@ class RunLogReader {
 
 void sort_by_start(std::vector<const RunLog*>& runs);
 
-// Returns all run directories at or below `paths`, sorted by name within each path. Throws Error if a path
-// contains no run.
+// Returns all run directories at or below `paths`, sorted by name within each path. Throws RuntimeError if a
+// path contains no run.
 std::vector<std::filesystem::path> find_run_directories(const std::vector<std::string>& paths);
 
 }  // namespace tacit

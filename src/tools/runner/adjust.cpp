@@ -8,7 +8,8 @@
 namespace tacit {
 namespace {
 
-void adjust_policy(const std::vector<Parameter>& known, Spec& policy, const std::string& name, double value) {
+void adjust_policy(const std::vector<Parameter>& known, ParsedSpec& policy, const std::string& name,
+                   double value) {
   std::vector<std::string> numeric_names;
   for (const Parameter& parameter : known) {
     const bool is_integer = parameter.type == "integer";
@@ -29,7 +30,7 @@ std::string owner_of(const Recipe& recipe, const std::string& parameter) {
   if (has_it(inner_optimizers().parameters(recipe.inner))) return "inner";
   std::vector<std::string> owners;
   for (const RecipeKey& key : recipe_keys()) {
-    const auto* const field = std::get_if<Spec Recipe::*>(&key.field);
+    const auto* const field = std::get_if<ParsedSpec Recipe::*>(&key.field);
     if (field != nullptr && has_it(component_parameters(recipe, *field))) owners.emplace_back(key.name);
   }
   if (owners.size() > 1)
@@ -49,10 +50,10 @@ void adjust(Recipe& recipe, const std::string& name, double value) {
     if (key.name == name && std::holds_alternative<long Recipe::*>(key.field)) {
       return set(recipe, name, std::to_string(std::llround(value)));
     }
-    if (key.name == owner && std::holds_alternative<Spec Recipe::*>(key.field)) policy = &key;
+    if (key.name == owner && std::holds_alternative<ParsedSpec Recipe::*>(key.field)) policy = &key;
   }
   if (policy == nullptr) fail("unknown recipe policy '{}'; use POLICY.ARGUMENT, as in outer.momentum", owner);
-  const auto field = std::get<Spec Recipe::*>(policy->field);
+  const auto field = std::get<ParsedSpec Recipe::*>(policy->field);
   adjust_policy(
       owner == "inner" ? inner_optimizers().parameters(recipe.inner) : component_parameters(recipe, field),
       recipe.*field, parameter, value);

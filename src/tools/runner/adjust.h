@@ -8,8 +8,8 @@
 namespace tacit {
 
 // Sets a numeric recipe value: an integer key ("delay"), or a component's argument ("outer.momentum").
-// Without a dot, the inner optimizer's comes first ("lr"). Integers are rounded. Throws Error for an unknown
-// name.
+// Without a dot, the inner optimizer's comes first ("lr"). Integers are rounded. Throws RuntimeError for an
+// unknown name.
 void adjust(Recipe& recipe, const std::string& name, double value);
 
 // Returns the default recipe with the given keys set.

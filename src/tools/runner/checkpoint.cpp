@@ -249,7 +249,7 @@ void read_replica(const Checkpoint& checkpoint, int rank, Vec x, Vec buffers) {
 void load_state(const Checkpoint& checkpoint, int rank, const StateVisitor& state) {
   try {
     read_state(checkpoint.state_path(rank), state);
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     for (const Checkpoint& other : list_committed(checkpoint.directory.parent_path())) {
       if (other.step >= checkpoint.step) continue;
       fail<ErrorKind::io>("{}; the checkpoint before it is {}", error.what(), other.directory.string());

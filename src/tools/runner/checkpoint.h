@@ -54,22 +54,22 @@ void remove_later_checkpoints(const Checkpoint& checkpoint);
 
 // Returns the newest committed checkpoint of the run at `path`, or `path` itself if it is a checkpoint.
 std::optional<Checkpoint> newest_checkpoint(const std::filesystem::path& path);
-// Like newest_checkpoint, but throws Error if there is none.
+// Like newest_checkpoint, but throws RuntimeError if there is none.
 Checkpoint find_checkpoint(const std::filesystem::path& path);
 
 // Returns the checkpoint's recipe if it differs from `current` in more than its name and description.
 std::optional<Recipe> saved_recipe_if_different(const Checkpoint& checkpoint, const Recipe& current);
 
-// Reads one node's parameters and model buffers. Throws Error if they belong to a different task.
+// Reads one node's parameters and model buffers. Throws RuntimeError if they belong to a different task.
 void read_replica(const Checkpoint& checkpoint, int rank, Vec x, Vec buffers);
 
-// Reads one node's state. If that fails, the Error names the previous checkpoint as a fallback.
+// Reads one node's state. If that fails, the RuntimeError names the previous checkpoint as a fallback.
 void load_state(const Checkpoint& checkpoint, int rank, const StateVisitor& state);
 
 // Returns the newest checkpoint at `path` for which every process has both the commit marker and its own
 // state file. Hosts may have separate disks, so a crash during a commit can leave the newest one on only some
-// of them. Returns nullopt if no process has a checkpoint; throws Error on all processes if they have none in
-// common. Collective.
+// of them. Returns nullopt if no process has a checkpoint; throws RuntimeError on all processes if they have
+// none in common. Collective.
 std::optional<Checkpoint> common_checkpoint(Backend& backend, const std::filesystem::path& path);
 
 // Resolves the `resume` option, which is a path or "auto" for the run in `directory`. Returns nullopt if the
@@ -83,8 +83,8 @@ std::filesystem::path create_numbered_directory(const std::filesystem::path& par
 // How to treat an earlier run in the output directory.
 enum class ExistingRun : unsigned char { protect, overwrite, resume };
 
-// Creates `path` if necessary. With ExistingRun::protect, throws Error if it holds a finished or resumable
-// run.
+// Creates `path` if necessary. With ExistingRun::protect, throws RuntimeError if it holds a finished or
+// resumable run.
 std::filesystem::path prepare_output_directory(const std::filesystem::path& path, ExistingRun existing);
 
 }  // namespace tacit

@@ -19,12 +19,12 @@ std::string describe_state(const ReusableState& kept) {
   return names.empty() ? "" : fmt::format("the state of {}", fmt::join(names, " and "));
 }
 
-ReusableState reusable_state(const Recipe& old_recipe, const Method& after) {
+ReusableState reusable_state(const Recipe& old_recipe, const MethodConfig& after) {
   Recipe relevant;  // without extensions, which a checkpoint must not be able to load
   relevant.inner = old_recipe.inner;
-  relevant.gradients = has_extension(old_recipe.gradients) ? Spec{"dense", {}} : old_recipe.gradients;
+  relevant.gradients = has_extension(old_recipe.gradients) ? ParsedSpec{"dense", {}} : old_recipe.gradients;
   if (old_recipe.topology.name != "none") relevant.topology.name = "ring";
-  const Method before = after.with(relevant);
+  const MethodConfig before = after.with(relevant);
   const Recipe& new_recipe = after.recipe;
   const bool same_inner = old_recipe.inner.name == new_recipe.inner.name && after.inner->num_buffers() > 0 &&
                           before.inner->num_buffers() == after.inner->num_buffers();

@@ -15,7 +15,7 @@ class Checkpointer final : public CheckpointWriter {
   Checkpointer(const RunConfig& run, const Engine& engine) : run_(run), engine_(engine) {}
 
   // With a different recipe or membership, starts from the averaged model and keeps the state that still
-  // applies. Throws Error if the checkpoint is unusable.
+  // applies. Throws RuntimeError if the checkpoint is unusable.
   void resume(Synchronizer& synchronizer, const Checkpoint& checkpoint) const;
 
   void save(Synchronizer& synchronizer) override;

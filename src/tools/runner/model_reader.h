@@ -4,8 +4,8 @@
 
 namespace tacit {
 
-// Reads a safetensors file. Throws Error, before changing anything, if a tensor is missing or has the wrong
-// size. Running statistics are optional.
+// Reads a safetensors file. Throws RuntimeError, before changing anything, if a tensor is missing or has the
+// wrong size. Running statistics are optional.
 void read_model(const std::filesystem::path& file, const ModelSchema& schema, Vec x, Vec buffers);
 
 }  // namespace tacit

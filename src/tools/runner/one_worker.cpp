@@ -34,7 +34,7 @@ class InterleavedShards final : public ShardedTask {
 }  // namespace
 
 Workload redistribute(const Workload& cluster, int nodes, long seed) {
-  const Spec& backend = cluster.backend_spec;
+  const ParsedSpec& backend = cluster.backend_spec;
   if (backend.name != "threads" && (backend.name != "sim" || backends().has_argument(backend, "replay")))
     fail("{} needs the backend threads, or sim without replay; got {}", one_worker, print(backend));
   Workload workload = make_workload(print(cluster.task_spec), print(backend), nodes, seed);

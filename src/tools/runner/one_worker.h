@@ -11,7 +11,7 @@ namespace tacit {
 constexpr std::string_view one_worker = "one-worker";
 
 // Returns a workload with `nodes` nodes of `cluster` and the data of all its nodes. It is valid until
-// `cluster` is reseeded or destroyed. Throws Error unless the backend is sim or threads.
+// `cluster` is reseeded or destroyed. Throws RuntimeError unless the backend is sim or threads.
 Workload redistribute(const Workload& cluster, int nodes, long seed);
 
 }  // namespace tacit

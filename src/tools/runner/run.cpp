@@ -69,7 +69,8 @@ void reseed(Workload& workload, long seed) {
   workload.shards = workload.task->shard(workload.nodes, Key(static_cast<std::uint64_t>(seed)));
 }
 
-Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& run_backend)
+TaskRun::TaskRun(const MethodConfig& run_method, const Task& run_task, const ShardedTask& run_shards,
+                 Backend& run_backend)
     : RunConfig(run_method, run_backend,
                 {run_task.traits(), run_task.buffers(), run_shards.batch_size(), run_shards.steps_per_epoch(),
                  run_task.has_accuracy()}),
@@ -79,13 +80,14 @@ Run::Run(const Method& run_method, const Task& run_task, const ShardedTask& run_
   if (const std::string warning = task.warning(); !warning.empty()) info.warnings.push_back(warning);
 }
 
-Run::Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload)
-    : Run(*owned_method, *workload.task, *workload.shards, *workload.backend) {
+TaskRun::TaskRun(const std::shared_ptr<const MethodConfig>& owned_method, const Workload& workload)
+    : TaskRun(*owned_method, *workload.task, *workload.shards, *workload.backend) {
   owned_method_ = owned_method;
 }
 
-Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested)
-    : Run(std::make_shared<Method>(make_method(recipe)), workload) {
+TaskRun::TaskRun(const Workload& workload, const std::string& name, const Recipe& recipe,
+                 const RunOptions& requested)
+    : TaskRun(std::make_shared<MethodConfig>(make_method(recipe)), workload) {
   info.name = name;
   info.task = print(workload.task_spec);
   describe_backend(workload.backend_spec);
@@ -114,7 +116,7 @@ Run::Run(const Workload& workload, const std::string& name, const Recipe& recipe
     info.warnings.push_back(text);
 }
 
-void Run::describe_backend(const Spec& spec) {
+void TaskRun::describe_backend(const ParsedSpec& spec) {
   info.backend = print(spec);
   if (!info.simulated_time) return;
   Args args(spec);
@@ -122,7 +124,7 @@ void Run::describe_backend(const Spec& spec) {
   if (!compute.measured) info.step_ms = std::round(1e9 * compute.step_s) / 1e6;  // undo the unit conversion
 }
 
-Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const {
+Summary TaskRun::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const {
   RunState state(*this, make_sinks, stop);
   std::unique_ptr<const ShardedTask> resharded;  // after a membership change
   const auto make_node = [&](Engine& engine) -> std::unique_ptr<NodeProgram> {
@@ -145,7 +147,7 @@ Summary Run::train(const RunState::SinkFactory& make_sinks, const StopFlag& stop
   }
 }
 
-std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop) {
+std::unique_ptr<Trainer> make_trainer(const TaskRun& run, Engine& engine, const StopFlag& stop) {
   return std::make_unique<Trainer>(
       Trainer::Data{run, run.task, run.shards, seed_key(run)}, engine,
       [&](LocalTask& local) { return std::make_unique<Synchronizer>(run, engine, &local, stop); });

@@ -18,7 +18,7 @@ StepRange parse_step_range(const std::string& text);
 
 // A task whose data is sharded over the nodes of a backend. Methods under comparison share one.
 struct Workload {
-  Spec task_spec, backend_spec;
+  ParsedSpec task_spec, backend_spec;
   std::unique_ptr<Task> task;
   std::unique_ptr<ShardedTask> shards;
   std::unique_ptr<Backend> backend;
@@ -34,14 +34,16 @@ Workload make_workload(const std::string& task, const std::string& backend, std:
 void reseed(Workload& workload, long seed);
 
 // A run of one method on a built-in task.
-struct Run : RunConfig {
-  // Builds and owns the method. Throws Error for an invalid configuration.
-  Run(const Workload& workload, const std::string& name, const Recipe& recipe, const RunOptions& requested);
+struct TaskRun : RunConfig {
+  // Builds and owns the method. Throws RuntimeError for an invalid configuration.
+  TaskRun(const Workload& workload, const std::string& name, const Recipe& recipe,
+          const RunOptions& requested);
   // The arguments must outlive the run. The caller sets the options and the names in `info`.
-  Run(const Method& run_method, const Task& run_task, const ShardedTask& run_shards, Backend& backend);
+  TaskRun(const MethodConfig& run_method, const Task& run_task, const ShardedTask& run_shards,
+          Backend& backend);
 
   // Records the spec of the backend in `info`.
-  void describe_backend(const Spec& spec);
+  void describe_backend(const ParsedSpec& spec);
   // Trains the nodes of this process. Every process gets the summary; only the primary one writes to sinks.
   Summary train(const RunState::SinkFactory& make_sinks, const StopFlag& stop) const;
   Summary train(std::span<Sink* const> sinks, const StopFlag& stop) const {
@@ -52,9 +54,9 @@ struct Run : RunConfig {
   const ShardedTask& shards;
 
  private:
-  Run(const std::shared_ptr<const Method>& owned_method, const Workload& workload);
+  TaskRun(const std::shared_ptr<const MethodConfig>& owned_method, const Workload& workload);
 
-  std::shared_ptr<const Method> owned_method_;
+  std::shared_ptr<const MethodConfig> owned_method_;
 };
 
 // A sink that keeps the log records in memory.
@@ -70,7 +72,7 @@ class MemorySink : public Sink {
 
 // Creates the trainer of one node, for callers that use `Backend::run` directly. It does not support
 // membership changes.
-std::unique_ptr<Trainer> make_trainer(const Run& run, Engine& engine, const StopFlag& stop);
+std::unique_ptr<Trainer> make_trainer(const TaskRun& run, Engine& engine, const StopFlag& stop);
 
 // Returns a warning if the run has diverged or dropped updates, or else an empty string.
 std::string divergence_warning(const Summary& summary);

@@ -70,7 +70,7 @@ TuningResult tune(const Grid& grid, const std::function<double(double)>& loss_at
     double loss = worst;
     try {
       loss = finite_loss(beyond);
-    } catch (const Error&) {
+    } catch (const RuntimeError&) {
       // The value is outside the parameter's valid range.
     }
     result.trials.insert(lowest ? result.trials.begin() : result.trials.end(), {beyond, loss});

@@ -17,7 +17,7 @@ struct Grid {
   [[nodiscard]] std::vector<double> values() const;
 };
 
-// Parses e.g. "lr=0.01..1x7". Throws Error if the text is malformed.
+// Parses e.g. "lr=0.01..1x7". Throws RuntimeError if the text is malformed.
 Grid parse_grid(const std::string& text);
 
 struct Trial {
@@ -32,7 +32,8 @@ struct TuningResult {
   bool at_boundary = false;   // the best value is still the smallest or largest tried
 };
 
-// Finds the value with the lowest loss. A non-finite loss, or an Error outside the grid, counts as infinite.
+// Finds the value with the lowest loss. A non-finite loss, or a RuntimeError outside the grid, counts as
+// infinite.
 TuningResult tune(const Grid& grid, const std::function<double(double)>& loss_at);
 
 }  // namespace tacit

@@ -35,7 +35,7 @@ struct RecordedRun {
   int nodes = 0;
   std::vector<GenerationRecord> generations;
 };
-// Reads the generations from a run.jsonl. Throws Error if the file is not a run log.
+// Reads the generations from a run.jsonl. Throws RuntimeError if the file is not a run log.
 RecordedRun read_recorded_run(const std::string& file);
 
 // Simulates membership changes during one generation. A node fails a few phases after its failure is sampled,

@@ -6,7 +6,7 @@
 
 namespace tacit {
 
-double Link::busy_s(double bytes) const {
+double LinkModel::busy_s(double bytes) const {
   if (transfer_times.empty()) return bytes * s_per_byte;
   const auto above = std::ranges::lower_bound(transfer_times, bytes, {}, &TransferTime::bytes);
   if (above == transfer_times.end())
@@ -18,8 +18,8 @@ double Link::busy_s(double bytes) const {
 double NetworkModel::all_reduce_s(const Group& group, double bytes) const {
   const int n = group.count;
   if (n == 1) return 0;
-  const Link& base_link = link(group);
-  const Link& used = &base_link == &inter_host && all_reduce_link ? *all_reduce_link : base_link;
+  const LinkModel& base_link = link(group);
+  const LinkModel& used = &base_link == &inter_host && all_reduce_link ? *all_reduce_link : base_link;
   const double full_s = used.busy_s(bytes), slices_s = used.busy_s(2.0 * (n - 1) / n * bytes);
   const int log2_n = std::bit_width(static_cast<unsigned>(n)) - 1;
   const bool is_power_of_two = std::has_single_bit(static_cast<unsigned>(n));

@@ -14,7 +14,7 @@ struct TransferTime {
   double bytes = 0, busy_s = 0;
 };
 
-struct Link {
+struct LinkModel {
   double latency_s = 0;
   double s_per_byte = 0;
   // Sorted by size and interpolated linearly. If empty, a message takes bytes * s_per_byte.
@@ -32,16 +32,16 @@ enum class AllReduceAlgorithm : unsigned char {
 };
 
 struct NetworkModel {
-  Link inter_host;  // between nodes on different hosts
-  Link intra_host;  // between nodes on the same host
+  LinkModel inter_host;  // between nodes on different hosts
+  LinkModel intra_host;  // between nodes on the same host
   int nodes_per_host = 1;
-  std::optional<Link> all_reduce_link;  // inter-host link as measured by all-reduces, if available
+  std::optional<LinkModel> all_reduce_link;  // inter-host link as measured by all-reduces, if available
   AllReduceAlgorithm all_reduce = AllReduceAlgorithm::direct;
 
-  [[nodiscard]] const Link& link(int a, int b) const {
+  [[nodiscard]] const LinkModel& link(int a, int b) const {
     return a / nodes_per_host == b / nodes_per_host ? intra_host : inter_host;
   }
-  [[nodiscard]] const Link& link(const Group& group) const {
+  [[nodiscard]] const LinkModel& link(const Group& group) const {
     return link(group.first, group.member(group.count - 1));
   }
   // Returns the duration of an all-reduce of `bytes` bytes after all members have arrived.

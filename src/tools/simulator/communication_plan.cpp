@@ -54,8 +54,8 @@ void add_traffic(Footprint& cost, const CommOp& op, const Graph& graph, int grou
 }
 
 // Treats a gossip round like a global average, which is optimistic.
-double step_ratio(const Method& method, const Layout& layout, int nodes, double period) {
-  const auto ratio = [&](const Codec& codec, double steps, long delay) {
+double step_ratio(const MethodConfig& method, const Layout& layout, int nodes, double period) {
+  const auto ratio = [&](const CodecConfig& codec, double steps, long delay) {
     const double bits =
         8 * static_cast<double>(codec.message_bytes(layout)) / static_cast<double>(layout.size());
     return schedule::StepModel(nodes, steps, static_cast<double>(delay))
@@ -71,7 +71,7 @@ double step_ratio(const Method& method, const Layout& layout, int nodes, double 
 std::optional<LinkStats> probe_link(const SimSettings* cluster, const Layout& layout) {
   if (cluster == nullptr) return std::nullopt;
   constexpr double probe_bytes = 1 << 20;
-  const Link& link = cluster->network.link({0, 1, cluster->nodes});
+  const LinkModel& link = cluster->network.link({0, 1, cluster->nodes});
   return LinkStats{.elements = static_cast<double>(layout.size()),
                    .latency_s = link.latency_s,
                    .s_per_byte = link.busy_s(probe_bytes) / probe_bytes,
@@ -81,7 +81,7 @@ std::optional<LinkStats> probe_link(const SimSettings* cluster, const Layout& la
 
 }  // namespace
 
-CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
+CommunicationPlan::CommunicationPlan(const MethodConfig& method, const Layout& layout,
                                      const CommunicationPlanSettings& settings)
     : method_(method),
       layout_(layout),
@@ -95,7 +95,7 @@ CommunicationPlan::CommunicationPlan(const Method& method, const Layout& layout,
 }
 
 // Adds an all-reduce with a codec. Messages that cannot be summed are gathered, in two passes if sliced.
-void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const Codec& codec,
+void CommunicationPlan::add_all_reduce(std::vector<CommOp>& operations, const CodecConfig& codec,
                                        const Layout& layout, CommOp prototype) const {
   const bool gathers = !codec.element_type && !codec.is_summable;
   if (gathers) prototype.scalar_bytes += sizeof(double);  // the weight
@@ -132,7 +132,8 @@ double CommunicationPlan::seconds(const CodecCost& cost, double elements, double
 }
 
 // Sets the times that CompressedAllReduce charges in the passes of one all-reduce.
-void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements) const {
+void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const CodecConfig& codec,
+                                        double elements) const {
   for (CommOp& op : passes) {
     const bool gathers = op.kind == CommOp::Kind::all_gather;
     const bool is_first = &op == &passes.front(), is_last = &op == &passes.back();
@@ -145,7 +146,7 @@ void CommunicationPlan::set_codec_times(std::span<CommOp> passes, const Codec& c
 }
 
 // Adds one all-reduce per gradient bucket, in the order of the backward pass.
-void CommunicationPlan::add_buckets(const Codec& codec) {
+void CommunicationPlan::add_buckets(const CodecConfig& codec) {
   const std::size_t parts = (layout_.size() + codec.bucket_elements - 1) / codec.bucket_elements;
   const double whole = static_cast<double>(codec.message_bytes(layout_)), count = static_cast<double>(parts);
   for (std::size_t k = 1; k <= parts; ++k) {
@@ -160,7 +161,7 @@ void CommunicationPlan::add_buckets(const Codec& codec) {
 void CommunicationPlan::add_gradients(SyncAction due) {
   const int nodes = settings_.horizon.nodes, group = static_cast<int>(method_.recipe.group_size);
   if (method_.all_reduces_gradients() || due == SyncAction::gradients) {
-    const Codec& codec = method_.gradient_codec(due);
+    const CodecConfig& codec = method_.gradient_codec(due);
     if (settings_.overlaps_gradients &&
         (method_.all_reduces_gradients() || method_.schedule->adapts_to_link) && codec.bucket_elements > 0)
       return add_buckets(codec);
@@ -175,7 +176,7 @@ void CommunicationPlan::add_gradients(SyncAction due) {
 
 void CommunicationPlan::add_average(const StepRounds& rounds) {
   const int nodes = settings_.horizon.nodes;
-  const Codec& codec = rounds.due == SyncAction::exact ? *method_.exact : *method_.global_codec;
+  const CodecConfig& codec = rounds.due == SyncAction::exact ? *method_.exact : *method_.global_codec;
   add_all_reduce(current_.models, codec, fragments_[rounds.fragment].layout,
                  {.scalar_bytes = static_cast<double>(method_.average_scalars() * sizeof(double)),
                   .members = nodes,
@@ -259,7 +260,7 @@ RoundTimes CommunicationPlan::round_times() const {
 
 // Updates schedules that depend on the learning rate or on timing.
 void CommunicationPlan::update_schedule(long step) {
-  const Schedule& schedule = *method_.schedule;
+  const ScheduleConfig& schedule = *method_.schedule;
   if (schedule.is_adaptive && !schedule.wants_times && !schedule.adapts_to_link) return;
   const Horizon& horizon = settings_.horizon;
   const double previous_lr = step > 0 ? method_.lr(step - 1, horizon) : 0;
@@ -308,7 +309,7 @@ const StepOps& CommunicationPlan::end() {
   return current_;
 }
 
-Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
+Footprint footprint(const MethodConfig& method, const Layout& layout, const Horizon& horizon,
                     const Cluster* cluster) {
   const int group_count = horizon.nodes / static_cast<int>(method.recipe.group_size);
   const auto graph = method.topology->build(group_count);

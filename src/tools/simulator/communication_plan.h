@@ -60,7 +60,8 @@ struct Clocks {
 class CommunicationPlan {
  public:
   // `method` and the cluster must outlive this object.
-  CommunicationPlan(const Method& method, const Layout& layout, const CommunicationPlanSettings& settings);
+  CommunicationPlan(const MethodConfig& method, const Layout& layout,
+                    const CommunicationPlanSettings& settings);
 
   // Returns the operations of a step, valid until the next call. Must be called once per step, in order,
   // after the step's computation.
@@ -70,13 +71,13 @@ class CommunicationPlan {
   [[nodiscard]] ScheduleState& schedule() { return round_schedule_.state(); }
 
  private:
-  void add_all_reduce(std::vector<CommOp>& operations, const Codec& codec, const Layout& layout,
+  void add_all_reduce(std::vector<CommOp>& operations, const CodecConfig& codec, const Layout& layout,
                       CommOp prototype) const;
   // Returns 0 unless the method runs its passes on a GPU.
   [[nodiscard]] double gpu_s_per_byte() const;
   [[nodiscard]] double seconds(const CodecCost& cost, double elements, double message_bytes) const;
-  void set_codec_times(std::span<CommOp> passes, const Codec& codec, double elements) const;
-  void add_buckets(const Codec& codec);
+  void set_codec_times(std::span<CommOp> passes, const CodecConfig& codec, double elements) const;
+  void add_buckets(const CodecConfig& codec);
   void add_gradients(SyncAction due);
   void add_average(const StepRounds& rounds);
   void add_gossip(long step);
@@ -84,7 +85,7 @@ class CommunicationPlan {
   [[nodiscard]] RoundTimes round_times() const;
   void update_schedule(long step);
 
-  const Method& method_;
+  const MethodConfig& method_;
   const Layout layout_;
   const CommunicationPlanSettings settings_;
   const std::vector<Fragment> fragments_;
@@ -122,7 +123,7 @@ struct Cluster {
 
 // Computes the footprint by stepping through the schedule and the graph. A schedule that adapts to the link
 // sees that of `cluster`, or else an infinitely fast one.
-Footprint footprint(const Method& method, const Layout& layout, const Horizon& horizon,
+Footprint footprint(const MethodConfig& method, const Layout& layout, const Horizon& horizon,
                     const Cluster* cluster = nullptr);
 
 }  // namespace tacit

@@ -75,7 +75,7 @@ double Mailboxes::sum_scalars(const AllReduceOp& reduction, std::span<double> su
 
 void Mailboxes::fail(const std::exception_ptr& error) {
   {
-    const std::lock_guard lock(failure_mutex_);
+    const MutexLock lock(failure_mutex_);
     if (!failure_) failure_ = error;
   }
   failed_.store(true);
@@ -84,7 +84,7 @@ void Mailboxes::fail(const std::exception_ptr& error) {
 
 void Mailboxes::throw_if_failed() {
   if (!failed_.load()) return;
-  const std::lock_guard lock(failure_mutex_);
+  const MutexLock lock(failure_mutex_);
   std::rethrow_exception(failure_);
 }
 

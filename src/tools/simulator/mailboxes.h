@@ -12,6 +12,7 @@
 
 #include "backends/arena.h"
 #include "backends/engine.h"
+#include "base/mutex.h"
 #include "simulator/churn.h"
 
 namespace tacit {
@@ -98,8 +99,8 @@ class Mailboxes {
   std::vector<Mailbox> mailboxes_;
   Arena arena_;
   std::atomic<bool> failed_{false};
-  std::mutex failure_mutex_;
-  std::exception_ptr failure_;
+  Mutex failure_mutex_;
+  std::exception_ptr failure_ TACIT_GUARDED_BY(failure_mutex_);
 };
 
 // The engine of a node whose peers run in the same process. Subclasses provide waiting and a clock.
@@ -134,7 +135,7 @@ class MailboxEngine : public Engine {
 
   // Called at each wait. May throw MembershipChanged.
   virtual void check_interrupted() = 0;
-  // Blocks until `event` occurs on the slot of `peer`. Throws Error on deadlock or timeout.
+  // Blocks until `event` occurs on the slot of `peer`. Throws RuntimeError on deadlock or timeout.
   virtual void await(int peer, const MailboxRound& round, Event event) = 0;
   // Called before a slot is posted, to account for the network cost.
   virtual void on_exchange(const NeighborExchange& /*exchange*/, Slot& /*slot*/) {}

@@ -165,7 +165,7 @@ class SimEngine final : public MailboxEngine {
     const auto successor = std::upper_bound(slot.to.begin(), slot.to.end(), rank_) - slot.to.begin();
     for (std::size_t k = 0; k < slot.to.size(); ++k) {
       const std::size_t index = (static_cast<std::size_t>(successor) + k) % slot.to.size();
-      const Link& link = settings_.network.link(rank_, slot.to[index]);
+      const LinkModel& link = settings_.network.link(rank_, slot.to[index]);
       const auto bytes = static_cast<double>(exchange.message_for(index).size());
       const double sent_s = clock_.send(link.busy_s(bytes));
       slot.arrival_s[index] = sent_s + link.latency_s;
@@ -180,7 +180,7 @@ class SimEngine final : public MailboxEngine {
 
   double received_s(int /*id*/) const override { return clock_.receives_until_s; }
   double confirmed_s(int /*id*/) const override {
-    const Link& link = settings_.network.link(rank_, (rank_ + size() - 1) % size());
+    const LinkModel& link = settings_.network.link(rank_, (rank_ + size() - 1) % size());
     return std::min(clock_.now_s, round_sent_s_ + 2 * link.latency_s);
   }
   void check_interrupted() override { churn_.check_interrupted(rank_, progress_); }
@@ -215,7 +215,7 @@ class SimEngine final : public MailboxEngine {
       arrivals_.clear();
       for (std::size_t k = 0; k < round.from.size(); ++k) {
         const Slot& slot = *round.slots[k];
-        const Link& link = settings_.network.link(round.from[k], rank_);
+        const LinkModel& link = settings_.network.link(round.from[k], rank_);
         arrivals_.push_back({slot.arrival_s[slot.index_of(rank_)],
                              link.busy_s(static_cast<double>(round.messages[k].size()))});
       }
@@ -352,7 +352,7 @@ SimSettings parse_sim_settings(Args& args) {
       static_cast<int>(args.integer("threads", 1, "Number of threads that run the nodes", between(1, 256)));
   const auto parse_link = [&](const std::string& prefix, double latency_us, double gbit_per_s,
                               const std::string& where) {
-    Link result;
+    LinkModel result;
     result.latency_s = 1e-6 * args.number(prefix + "latency_us", latency_us,
                                           "Message latency in microseconds " + where, at_least(0));
     result.s_per_byte =

@@ -76,7 +76,7 @@ class ThreadsBackend final : public LocalBackend {
         const std::lock_guard lock(mutex);
         if (!failure) failure = std::current_exception();
       }
-      mailboxes.fail(std::make_exception_ptr(Error(fmt::format("node {} failed: {}", rank, message))));
+      mailboxes.fail(std::make_exception_ptr(RuntimeError(fmt::format("node {} failed: {}", rank, message))));
     };
     // Destroyed only after all threads have ended, since peers may still read a failed node's buffers.
     std::vector<std::optional<ThreadEngine>> engines(static_cast<std::size_t>(nodes()));

@@ -59,7 +59,7 @@ class Task {
   [[nodiscard]] virtual Layout layout() const = 0;
   // Writes the initial parameters, which are the same on every node.
   virtual void initialize(Key /*key*/, Vec x) const { std::ranges::fill(x, 0.0F); }
-  // Generates or loads the data and shards it across `nodes` nodes. Throws Error for unusable data.
+  // Generates or loads the data and shards it across `nodes` nodes. Throws RuntimeError for unusable data.
   [[nodiscard]] virtual std::unique_ptr<ShardedTask> shard(int nodes, Key key) const = 0;
   // Like shard(), after a membership change. `members` lists each current member's initial rank, in rank
   // order.

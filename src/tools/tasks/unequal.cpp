@@ -115,7 +115,7 @@ class Unequal final : public Task {
 }  // namespace
 
 std::unique_ptr<Task> make_unequal(Args& args) {
-  const Spec task = args.policy("task", "mlp", "Task to wrap");
+  const ParsedSpec task = args.policy("task", "mlp", "Task to wrap");
   if (task.name == args.owner())
     fail("unequal: the task cannot itself be unequal; put all batch counts in one list");
   std::vector<int> batches;

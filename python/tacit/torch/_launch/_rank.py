@@ -38,6 +38,8 @@ from ._script import Script
 
 NEWEST_TESTED_TORCH = 2, 16
 _CHILD_WORK_S = 0.5  # less than an import of PyTorch
+_SETUP_STEPS = 4
+_INTERRUPTED_CODE = 128 + signal.SIGINT
 _DIRECT = (
     "with --trusted-network, the script's own backend connects the machines. Its traffic is not "
     "encrypted, and a failed rank ends or restarts the job"
@@ -80,7 +82,7 @@ def running_as_rank(arguments: argparse.Namespace, script: Script) -> Iterator[J
     except Error as error:
         sys.exit(f"tacit: {error}")
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(_INTERRUPTED_CODE)
     report = _FailureTexts()
     try:
         with taking_part(network, script.arguments, report):
@@ -93,6 +95,8 @@ def running_as_rank(arguments: argparse.Namespace, script: Script) -> Iterator[J
         with above_progress_bars():
             for text in filter(None, (report.cause, report.hint)):
                 sys.stderr.write(f"tacit: {text}\n")
+        if isinstance(error, KeyboardInterrupt):
+            sys.exit(_INTERRUPTED_CODE)
         sys.exit(error.code if isinstance(error, SystemExit) else 1)
 
 
@@ -138,6 +142,9 @@ def taking_part(
                 raise
     except BaseException as error:
         if os.getpid() == pid:
+            if _would_recur(error):
+                with contextlib.suppress(Error):
+                    network.job.forbid_restart()
             is_own_failure = network.abort(error)
             if report:
                 _prepare_report(report, network, error, is_own_failure)
@@ -150,6 +157,15 @@ def taking_part(
             if disks:
                 disks.close()
             _leave(network)
+
+
+def _would_recur(error: BaseException) -> bool:
+    """Return whether an error is a refusal of the script's setup, which a restart would repeat.
+
+    A refusal after the first steps may depend on chance, so the job restarts after that.
+    """
+    steps = Training.current.monitor.step if Training.current else 0
+    return isinstance(error, ConfigError) and steps <= _SETUP_STEPS
 
 
 def _prepare_report(
@@ -165,6 +181,8 @@ def _prepare_report(
     if report.needs_traceback or not network.job.claim_report():
         return
     report.cause = network.failure
+    if isinstance(error, KeyboardInterrupt):
+        report.cause = "the script has been interrupted"
     if isinstance(error, Error) and not isinstance(error, PeerLostError):
         frames = list(traceback.walk_tb(error.__traceback__))
         location = innermost_line(reversed(frames))

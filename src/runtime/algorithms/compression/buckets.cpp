@@ -58,7 +58,7 @@ struct BucketFormat {
   }
 };
 
-class Buckets final : public extension::Codec {
+class Buckets final : public extension::StatelessCodec {
  public:
   explicit Buckets(const BucketFormat& format) : format_(format) {}
 
@@ -165,7 +165,7 @@ class Buckets final : public extension::Codec {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_int8(Args& args) {
+std::unique_ptr<CodecConfig> make_int8(Args& args) {
   const std::size_t length =
       args.integer("bucket", 512, "Number of elements that share a scale", at_least(1));
   const BucketFormat format{.codec = "int8", .length = length, .bits = 8, .stochastic = false};
@@ -175,7 +175,7 @@ std::unique_ptr<Codec> make_int8(Args& args) {
   return codec;
 }
 
-std::unique_ptr<Codec> make_qsgd(Args& args) {
+std::unique_ptr<CodecConfig> make_qsgd(Args& args) {
   const int bits = args.integer(
       "bits", 8, "Bits per element, including the sign; gives 2^(bits-1) - 1 levels", between(2, 8));
   const std::size_t length = args.integer("bucket", 512, "Number of elements that share a norm", at_least(1));

@@ -174,7 +174,7 @@ class ChunkTopkCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_chunk_topk(Args& args) {
+std::unique_ptr<CodecConfig> make_chunk_topk(Args& args) {
   const std::size_t k = args.size("k", 64, "Number of elements sent per chunk of 4,096", chunk_size);
   auto codec = biased_codec(args, 0.95);
   codec->make_compressor = [=](const Layout& layout) {

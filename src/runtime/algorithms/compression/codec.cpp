@@ -11,7 +11,7 @@ namespace tacit {
 namespace codec {
 namespace {
 
-class Cast final : public extension::Codec {
+class Cast final : public extension::StatelessCodec {
  public:
   explicit Cast(DType dtype) : dtype_(dtype) {}
 
@@ -37,7 +37,7 @@ class Cast final : public extension::Codec {
 };
 
 template <DType dtype>
-std::unique_ptr<Codec> make_cast(Args& args) {
+std::unique_ptr<CodecConfig> make_cast(Args& args) {
   const double megabytes =
       args.number("bucket", 8,
                   "Gradient bucket size in MB, sent while the backward pass continues; 0 sends "
@@ -56,9 +56,9 @@ std::unique_ptr<Codec> make_cast(Args& args) {
 }  // namespace
 }  // namespace codec
 
-const Registry<Codec>& codecs() {
+const Registry<CodecConfig>& codecs() {
   using namespace codec;
-  static constexpr RegistryEntry<Codec> items[] = {
+  static constexpr RegistryEntry<CodecConfig> items[] = {
       {"dense", "Uncompressed float32", make_cast<DType::float32>},
       {"bf16", "Cast to bfloat16: the range of float32 with 8 bits of precision", make_cast<DType::bf16>},
       {"fp16", "Cast to float16: 11 bits of precision, clipped to +-65504", make_cast<DType::fp16>},
@@ -76,7 +76,7 @@ const Registry<Codec>& codecs() {
       {"sparse", "The position and sign of the largest element in each group", make_sparse},
       {"radial", "Uncompressed; averages directions and norms separately (Decoupled DiLoCo)", make_radial},
   };
-  static constexpr Registry<Codec> registry("codec", items, make_extension_codec);
+  static constexpr Registry<CodecConfig> registry("codec", items, make_extension_codec);
   return registry;
 }
 

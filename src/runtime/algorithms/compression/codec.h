@@ -1,4 +1,5 @@
-// Vector compression. A Codec holds the configuration; a Compressor holds the state of one node and channel.
+// Vector compression. A CodecConfig holds the configuration; a Compressor holds the state of one node and
+// channel.
 #pragma once
 
 #include <algorithm>
@@ -51,8 +52,8 @@ class Compressor {
   virtual void encode(int pass, const StepKeys& keys, const CodecInput& v, Bytes& out) = 0;
   // Receives the average of all nodes' messages for a pass, before the next pass is encoded.
   virtual void receive_pass(int /*pass*/, ByteView /*mean*/) {}
-  // Decodes a message of the last pass: sum += weight * decoded. If the message is malformed, throws Error
-  // without reading out of bounds or modifying `sum`.
+  // Decodes a message of the last pass: sum += weight * decoded. If the message is malformed, throws
+  // RuntimeError without reading out of bounds or modifying `sum`.
   virtual void decode(ByteView message, float weight, Vec sum) const = 0;
   virtual void serialize(Archive& /*archive*/) {}
 };
@@ -74,7 +75,7 @@ struct CodecCost {
   }
 };
 
-struct Codec {
+struct CodecConfig {
   std::function<std::unique_ptr<Compressor>(const Layout&)> make_compressor;
   // Returns the encoded size in bytes, summed over all passes. For a variable size, returns the steady-state
   // value.
@@ -103,6 +104,6 @@ struct Codec {
   std::uint64_t fingerprint = 0;
 };
 
-const Registry<Codec>& codecs();
+const Registry<CodecConfig>& codecs();
 
 }  // namespace tacit

@@ -12,8 +12,8 @@
 namespace tacit::codec {
 
 // Reads the `error_decay` argument and returns a codec with error feedback, for the caller to complete.
-inline std::unique_ptr<Codec> biased_codec(Args& args, double default_decay = 1) {
-  auto codec = std::make_unique<Codec>();
+inline std::unique_ptr<CodecConfig> biased_codec(Args& args, double default_decay = 1) {
+  auto codec = std::make_unique<CodecConfig>();
   codec->needs_error_feedback = true;
   codec->error_decay =
       args.number("error_decay", default_decay, "Factor applied to the error-feedback residual in each round",

@@ -7,16 +7,16 @@
 
 namespace tacit::codec {
 
-std::unique_ptr<Codec> make_int8(Args& args);
-std::unique_ptr<Codec> make_qsgd(Args& args);
-std::unique_ptr<Codec> make_sign(Args& args);
-std::unique_ptr<Codec> make_topk(Args& args);
-std::unique_ptr<Codec> make_gaussiank(Args& args);
-std::unique_ptr<Codec> make_randk(Args& args);
-std::unique_ptr<Codec> make_powersgd(Args& args);
-std::unique_ptr<Codec> make_two_means(Args& args);
-std::unique_ptr<Codec> make_chunk_topk(Args& args);
-std::unique_ptr<Codec> make_sparse(Args& args);
-std::unique_ptr<Codec> make_radial(Args& args);
+std::unique_ptr<CodecConfig> make_int8(Args& args);
+std::unique_ptr<CodecConfig> make_qsgd(Args& args);
+std::unique_ptr<CodecConfig> make_sign(Args& args);
+std::unique_ptr<CodecConfig> make_topk(Args& args);
+std::unique_ptr<CodecConfig> make_gaussiank(Args& args);
+std::unique_ptr<CodecConfig> make_randk(Args& args);
+std::unique_ptr<CodecConfig> make_powersgd(Args& args);
+std::unique_ptr<CodecConfig> make_two_means(Args& args);
+std::unique_ptr<CodecConfig> make_chunk_topk(Args& args);
+std::unique_ptr<CodecConfig> make_sparse(Args& args);
+std::unique_ptr<CodecConfig> make_radial(Args& args);
 
 }  // namespace tacit::codec

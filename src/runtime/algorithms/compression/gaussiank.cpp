@@ -97,7 +97,7 @@ class GaussiankCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_gaussiank(Args& args) {
+std::unique_ptr<CodecConfig> make_gaussiank(Args& args) {
   const double density =
       args.number("density", 0.001, "Approximate fraction of the elements to send", positive_fraction());
   auto codec = biased_codec(args);

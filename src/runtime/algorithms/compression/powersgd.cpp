@@ -229,7 +229,7 @@ class PowerSgdCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_powersgd(Args& args) {
+std::unique_ptr<CodecConfig> make_powersgd(Args& args) {
   const std::size_t rank = args.integer("rank", 2, "Rank of the approximation", at_least(1));
   const double min_compression = args.number(
       "min_compression", 2,

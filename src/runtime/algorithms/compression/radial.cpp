@@ -60,8 +60,8 @@ class RadialCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_radial(Args& /*args*/) {
-  auto codec = std::make_unique<Codec>();
+std::unique_ptr<CodecConfig> make_radial(Args& /*args*/) {
+  auto codec = std::make_unique<CodecConfig>();
   codec->make_compressor = [](const Layout& layout) { return std::make_unique<RadialCompressor>(layout); };
   codec->message_bytes = RadialCompressor::bytes;
   codec->is_summable = true;

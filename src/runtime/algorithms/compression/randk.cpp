@@ -60,7 +60,7 @@ class RandkCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_randk(Args& args) {
+std::unique_ptr<CodecConfig> make_randk(Args& args) {
   const double density =
       args.number("density", 0.01, "Fraction of the elements to send", positive_fraction());
   const bool unbiased = args.flag(

@@ -82,7 +82,7 @@ class SignCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_sign(Args& args) {
+std::unique_ptr<CodecConfig> make_sign(Args& args) {
   auto codec = biased_codec(args);
   codec->make_compressor = [](const Layout& layout) { return std::make_unique<SignCompressor>(layout); };
   codec->message_bytes = SignCompressor::bytes;

@@ -14,7 +14,7 @@ double normal_threshold(double density);
 // Returns the fraction of a Gaussian vector's squared norm that top-k preserves at this density.
 double topk_energy_fraction(double density);
 
-// Throws Error if the vector is too long for uint32 indices.
+// Throws RuntimeError if the vector is too long for uint32 indices.
 void check_index_range(std::string_view codec, const Layout& layout);
 
 // Long vectors are processed in cache-sized blocks of this many elements.

@@ -48,7 +48,7 @@ class SparseCompressor final : public Compressor {
   std::vector<float> error_;  // of one block, without error feedback
 };
 
-// Estimates Codec::contraction. The largest square among n elements grows with log n; the constants are
+// Estimates CodecConfig::contraction. The largest square among n elements grows with log n; the constants are
 // fitted.
 double gaussian_contraction(Format format) {
   const auto size = static_cast<double>(format.group_size);
@@ -127,7 +127,7 @@ void MessageWriter::encode(std::size_t first, Buffer values) const {
 
 }  // namespace sparse
 
-std::unique_ptr<Codec> make_sparse(Args& args) {
+std::unique_ptr<CodecConfig> make_sparse(Args& args) {
   const double density =
       args.number("density", 0.01, "Fraction of the elements to send, rounded to one in a whole number",
                   between(0.001, 1));

@@ -50,7 +50,7 @@ inline std::size_t bytes_within(std::size_t elements, double budget) {
 // only their overlap with that range is used.
 class MessageReader {
  public:
-  // Throws Error if the header or the size is wrong.
+  // Throws RuntimeError if the header or the size is wrong.
   MessageReader(ByteView bytes, const Extent& extent);
 
   [[nodiscard]] Format format() const { return format_; }
@@ -58,7 +58,7 @@ class MessageReader {
   [[nodiscard]] Chunk range() const { return extent_.range; }
   [[nodiscard]] ByteView bytes() const { return bytes_; }
   [[nodiscard]] tacit_sparse_term term(float weight) const;
-  // Throws Error if a scale is negative or not finite.
+  // Throws RuntimeError if a scale is negative or not finite.
   void validate() const;
   // Computes sum += weight * decoded.
   void add_to(std::size_t first, float weight, Buffer sum) const;

@@ -10,10 +10,11 @@ namespace {
 
 class StatelessCompressor final : public Compressor {
  public:
-  StatelessCompressor(std::string name, std::shared_ptr<const extension::Codec> definition)
+  StatelessCompressor(std::string name, std::shared_ptr<const extension::StatelessCodec> definition)
       : name_(std::move(name)), definition_(std::move(definition)) {}
 
-  // Throws Error unless the engine can send a message of this size. Slices of a small model may be empty.
+  // Throws RuntimeError unless the engine can send a message of this size. Slices of a small model may be
+  // empty.
   [[nodiscard]] std::size_t bytes(std::size_t elements) const {
     if (elements == 0) return 0;
     const std::size_t size = call_extension(name_, [&] { return definition_->message_bytes(elements); });
@@ -39,14 +40,14 @@ class StatelessCompressor final : public Compressor {
 
  private:
   const std::string name_;
-  const std::shared_ptr<const extension::Codec> definition_;
+  const std::shared_ptr<const extension::StatelessCodec> definition_;
 };
 
-// Sends a Gaussian vector through a user's codec. Throws Error for the mistakes that would corrupt training
-// silently.
+// Sends a Gaussian vector through a user's codec. Throws RuntimeError for the mistakes that would corrupt
+// training silently.
 class CodecTest {
  public:
-  CodecTest(std::string name, const Codec& codec, std::size_t size)
+  CodecTest(std::string name, const CodecConfig& codec, std::size_t size)
       : name_(std::move(name)), values_(size), decoded_(size) {
     Layout layout;
     layout.add("test", 1, size);
@@ -115,11 +116,11 @@ class CodecTest {
 
 }  // namespace
 
-std::unique_ptr<Codec> stateless_codec(Args& args,
-                                       const std::shared_ptr<const extension::Codec>& definition) {
+std::unique_ptr<CodecConfig> stateless_codec(
+    Args& args, const std::shared_ptr<const extension::StatelessCodec>& definition) {
   const std::string& name = args.owner();
   const bool is_biased = call_extension(name, [&] { return definition->is_biased(); });
-  auto codec = is_biased ? biased_codec(args) : std::make_unique<Codec>();
+  auto codec = is_biased ? biased_codec(args) : std::make_unique<CodecConfig>();
   codec->make_compressor = [=](const Layout&) {
     return std::make_unique<StatelessCompressor>(name, definition);
   };
@@ -129,7 +130,7 @@ std::unique_ptr<Codec> stateless_codec(Args& args,
   return codec;
 }
 
-std::unique_ptr<Codec> make_extension_codec(Args& args) {
+std::unique_ptr<CodecConfig> make_extension_codec(Args& args) {
   constexpr std::size_t test_size = 10'007;  // a prime, so that it ends with a partial block
   auto codec = stateless_codec(args, make_extension(args, &extension::Factory::codec, "codec"));
   if (args.is_introspecting()) return codec;

@@ -7,9 +7,10 @@
 namespace tacit::codec {
 
 // Returns a codec without costs. If it is biased, this reads the argument `error_decay`.
-std::unique_ptr<Codec> stateless_codec(Args& args, const std::shared_ptr<const extension::Codec>& definition);
+std::unique_ptr<CodecConfig> stateless_codec(
+    Args& args, const std::shared_ptr<const extension::StatelessCodec>& definition);
 
 // Returns the codec that a user has defined, after testing it.
-std::unique_ptr<Codec> make_extension_codec(Args& args);
+std::unique_ptr<CodecConfig> make_extension_codec(Args& args);
 
 }  // namespace tacit::codec

@@ -134,7 +134,7 @@ class TopkCompressor final : public Compressor {
 
 }  // namespace
 
-std::unique_ptr<Codec> make_topk(Args& args) {
+std::unique_ptr<CodecConfig> make_topk(Args& args) {
   const DensitySchedule density(args);
   auto codec = biased_codec(args);
   codec->make_compressor = [=](const Layout& layout) {

@@ -81,7 +81,7 @@ TwoMeans::Shifts TwoMeans::decode(const Message& own, const Message& average) co
   return {shift(0), shift(sent_size() / 2)};
 }
 
-std::unique_ptr<Codec> make_two_means(Args& args) {
+std::unique_ptr<CodecConfig> make_two_means(Args& args) {
   TwoMeans rule;
   rule.excludes_empty = args.choice("empty", {"count", "exclude"},
                                     "Whether a node without elements of a sign counts as 0 in that mean, as "
@@ -89,7 +89,7 @@ std::unique_ptr<Codec> make_two_means(Args& args) {
   const bool is_by_tensor =
       args.choice("scope", {"model", "tensor"},
                   "Whether the means are computed over the whole model or per tensor") == "tensor";
-  auto codec = std::make_unique<Codec>();
+  auto codec = std::make_unique<CodecConfig>();
   codec->make_compressor = [=](const Layout& layout) {
     return std::make_unique<TwoMeansCompressor>(rule, is_by_tensor, layout);
   };

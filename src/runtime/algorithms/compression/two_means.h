@@ -21,7 +21,7 @@ struct TwoMeans {
   // Returns the number of a message's elements that are sent.
   [[nodiscard]] std::size_t sent_size() const { return excludes_empty ? 4 : 2; }
   [[nodiscard]] Message encode(const kernels::SignSums& sums, std::size_t size) const;
-  // Takes the average of all nodes' messages. Throws Error if that is malformed.
+  // Takes the average of all nodes' messages. Throws RuntimeError if that is malformed.
   [[nodiscard]] Shifts decode(const Message& own, const Message& average) const;
 };
 

@@ -64,7 +64,7 @@ class BoundedRule : public PeriodRule {
 
 // Returns the schedule of a rule that is constructed from `settings`.
 template <class Rule, class State = RuleState, class... Settings>
-std::unique_ptr<Schedule> schedule_of(PeriodBounds periods, Settings... settings) {
+std::unique_ptr<ScheduleConfig> schedule_of(PeriodBounds periods, Settings... settings) {
   return make_rule_schedule<State>([=] { return std::make_unique<Rule>(periods, settings...); },
                                    periods.min_period);
 }
@@ -359,7 +359,7 @@ class BudgetState final : public RuleState {
 }  // namespace
 
 // Adaptive LUPA-SGD (Haddadpour et al. 2019): period = ceil((F_0 / F)^(1/3) * initial_period).
-std::unique_ptr<Schedule> lupa(Args& args) {
+std::unique_ptr<ScheduleConfig> lupa(Args& args) {
   PeriodBounds periods;
   LossSettings settings;
   periods.parse_initial(args, 91);
@@ -370,7 +370,7 @@ std::unique_ptr<Schedule> lupa(Args& args) {
 }
 
 // Gossip-AGA (Chen et al. 2021, eq. 9): period = ceil((F_0 / F)^(1/4) * initial_period).
-std::unique_ptr<Schedule> aga(Args& args) {
+std::unique_ptr<ScheduleConfig> aga(Args& args) {
   PeriodBounds periods;
   LossSettings settings;
   periods.parse_initial(args, 4);
@@ -394,7 +394,7 @@ std::unique_ptr<Schedule> aga(Args& args) {
   return schedule;
 }
 
-std::unique_ptr<Schedule> adacomm(Args& args) {
+std::unique_ptr<ScheduleConfig> adacomm(Args& args) {
   PeriodBounds periods;
   periods.parse_initial(args, 16);
   periods.parse_max(args, 64);
@@ -402,7 +402,7 @@ std::unique_ptr<Schedule> adacomm(Args& args) {
   return schedule_of<AdaCommRule>(periods, loss_floor);
 }
 
-std::unique_ptr<Schedule> variance(Args& args) {
+std::unique_ptr<ScheduleConfig> variance(Args& args) {
   PeriodBounds periods;
   VarianceSettings settings;
   periods.parse_initial(args, 4, "Period in steps during the sampling phase");
@@ -422,7 +422,7 @@ std::unique_ptr<Schedule> variance(Args& args) {
   return schedule_of<VarianceRule>(periods, settings);
 }
 
-std::unique_ptr<Schedule> qsr(Args& args) {
+std::unique_ptr<ScheduleConfig> qsr(Args& args) {
   const double alpha =
       args.number("alpha", required, "Growth coefficient: the period is (alpha / lr)^2", greater_than(0));
   PeriodBounds periods;
@@ -432,7 +432,7 @@ std::unique_ptr<Schedule> qsr(Args& args) {
   return schedule_of<QsrRule>(periods, alpha);
 }
 
-std::unique_ptr<Schedule> fda(Args& args) {
+std::unique_ptr<ScheduleConfig> fda(Args& args) {
   const double theta =
       args.number("theta", 0,
                   "Consensus distance (mean of |x_i - mean x|^2) that triggers an average; 0 uses "
@@ -446,7 +446,7 @@ std::unique_ptr<Schedule> fda(Args& args) {
   return schedule;
 }
 
-std::unique_ptr<Schedule> budget(Args& args) {
+std::unique_ptr<ScheduleConfig> budget(Args& args) {
   PeriodBounds periods;
   BudgetSettings settings;
   settings.wait_fraction = args.number(

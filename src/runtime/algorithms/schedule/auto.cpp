@@ -134,6 +134,9 @@ class AutoState final : public ScheduleState {
     MessagePlan message = plan_.message;
     if (is_blocking_ && replay_.empty() && next_round_ <= dense_steps)
       message.bits = std::max(message.bits, dense_bits);
+    // No link limits a lone survivor. It keeps the plan itself for the time when other nodes join again.
+    if (nodes_ == 1 && replay_.empty() && !is_synchronous())
+      message.bits = std::max(message.bits, useful_bits(period()));
     return message;
   }
   Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
@@ -220,7 +223,7 @@ Replay read_plans(const std::string& file) {
 
 }  // namespace
 
-std::unique_ptr<Schedule> make_auto(Args& args) {
+std::unique_ptr<ScheduleConfig> make_auto(Args& args) {
   const double sensitivity = args.number(
       "sensitivity", 2,
       "Factor on the predicted cost of stale and compressed updates; a higher one spends more time on rounds",

@@ -131,7 +131,7 @@ void RuleState::set_period(long period, Reason reason) {
   period_ = period;
 }
 
-std::unique_ptr<Schedule> make_extension_rule(Args& args) {
+std::unique_ptr<ScheduleConfig> make_extension_rule(Args& args) {
   const std::string& name = args.owner();
   const RuleFactory make_rule = name.ends_with(".py") ? load_python_rule(args) : load_compiled_rule(args);
   auto schedule = make_rule_schedule([=] { return std::make_unique<CheckedRule>(name, make_rule()); });

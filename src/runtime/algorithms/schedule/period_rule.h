@@ -41,22 +41,22 @@ class RuleState : public ScheduleState {
 
 // Returns a schedule in which each node has a `State` with its own rule.
 template <class State = RuleState>
-std::unique_ptr<Schedule> make_rule_schedule(const RuleFactory& make_rule, long min_period = 1) {
+std::unique_ptr<ScheduleConfig> make_rule_schedule(const RuleFactory& make_rule, long min_period = 1) {
   const PeriodRule::Needs needs = make_rule()->needs();
-  return std::make_unique<Schedule>(
-      Schedule{.min_period = min_period,
-               .is_adaptive = needs.loss || needs.consensus_distance || needs.times,
-               .wants_consensus_distance = needs.consensus_distance,
-               .wants_times = needs.times,
-               .wants_loss = needs.loss,
-               .needs_run_length = needs.run_length,
-               .start = [=](const Horizon& horizon) {
-                 return std::make_unique<State>(horizon, make_rule(), min_period);
-               }});
+  return std::make_unique<ScheduleConfig>(
+      ScheduleConfig{.min_period = min_period,
+                     .is_adaptive = needs.loss || needs.consensus_distance || needs.times,
+                     .wants_consensus_distance = needs.consensus_distance,
+                     .wants_times = needs.times,
+                     .wants_loss = needs.loss,
+                     .needs_run_length = needs.run_length,
+                     .start = [=](const Horizon& horizon) {
+                       return std::make_unique<State>(horizon, make_rule(), min_period);
+                     }});
 }
 
 // Returns the schedule of a user's rule, whose decisions it validates.
-std::unique_ptr<Schedule> make_extension_rule(Args& args);
+std::unique_ptr<ScheduleConfig> make_extension_rule(Args& args);
 
 // Reads the arguments of the class `Rule` in the Python file that `args` belong to (python_rule.cpp).
 RuleFactory load_python_rule(Args& args);

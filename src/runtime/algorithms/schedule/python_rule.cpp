@@ -49,7 +49,7 @@ class RuleServer {
   RuleServer(const RuleServer&) = delete;
   RuleServer& operator=(const RuleServer&) = delete;
 
-  // Returns the answer. Throws Error if the rule has raised an exception.
+  // Returns the answer. Throws RuntimeError if the rule has raised an exception.
   nlohmann::json call(const nlohmann::json& request) {
     const std::scoped_lock lock(mutex_);
     const std::string line = request.dump() + '\n';

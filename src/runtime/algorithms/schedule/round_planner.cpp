@@ -17,9 +17,6 @@ constexpr double delay_cost = 1.0 / 40;
 constexpr double compression_cost = 1.0 / 75;
 constexpr int max_fitted_nodes = 16;
 
-// An element then waits about ten steps, which the lead hides. A shorter wait does not lower the loss.
-constexpr double max_bits_per_step = 0.5;
-
 constexpr double min_bytes = 64;      // a smaller message would save little, given its scalars
 constexpr double utilization = 0.85;  // of the link, by overlapped rounds
 constexpr double infinity = std::numeric_limits<double>::infinity();
@@ -32,6 +29,12 @@ double round_down(double bits) {
 }
 
 }  // namespace
+
+// An element then waits about ten steps, which the lead hides.
+double useful_bits(long period) {
+  constexpr double max_bits_per_step = 0.5;
+  return std::min(max_bits, max_bits_per_step * static_cast<double>(period));
+}
 
 StepModel::StepModel(int nodes, double period, double delay, double sensitivity) {
   const double weight = sensitivity * std::sqrt(std::min(nodes, max_fitted_nodes) - 1);
@@ -133,7 +136,7 @@ RoundPlan RoundPlanner::with_best_bits(RoundPlan plan) const {
   const double slope = round_s(1) / round_s(0) - 1;
   const double optimum =
       2 / (slope + std::sqrt(slope * slope + 8 * slope * model.staleness / model.compression));
-  const double useful = std::min(max_bits, max_bits_per_step * static_cast<double>(plan.period));
+  const double useful = useful_bits(plan.period);
   plan.message.bits = round_down(std::max(smallest_bits(), std::min({useful, optimum, fitting_bits(plan)})));
   return plan;
 }

@@ -12,6 +12,9 @@ namespace tacit::schedule {
 
 inline constexpr double backward_fraction = 2.0 / 3;  // of a step's computation
 
+// Returns the bits per parameter above which a larger message no longer lowers the loss.
+double useful_bits(long period);
+
 // What infrequent, late and compressed averages cost in steps.
 struct StepModel {
   // `delay` is the number of steps until an average is applied. `sensitivity` scales the cost.

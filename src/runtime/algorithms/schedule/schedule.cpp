@@ -26,24 +26,24 @@ class EveryState final : public ScheduleState {
   long period_;
 };
 
-std::unique_ptr<Schedule> never(Args& /*args*/) {
+std::unique_ptr<ScheduleConfig> never(Args& /*args*/) {
   return make_schedule<EveryState>({.averages_parameters = false}, 0L);
 }
 
-std::unique_ptr<Schedule> every(Args& args) {
+std::unique_ptr<ScheduleConfig> every(Args& args) {
   const long period =
       args.integer("period", required, "Number of steps between global averages", at_least(1));
   return make_schedule<EveryState>({.min_period = period}, period);
 }
 
 // LUPA-SGD (Haddadpour et al. 2019, Theorem 1): period = T^(2/3) / (nodes * batch size)^(1/3).
-std::unique_ptr<Schedule> lupa_fixed(Args& args) {
+std::unique_ptr<ScheduleConfig> lupa_fixed(Args& args) {
   // All nodes need the same value, but their batches may differ, and tacit does not see those of a script.
   const double batch = args.number(
       "batch", required, "Batch size per node, as in the method lupa-fixed(batch=128)", at_least(1));
   const double scale =
       args.number("scale", 1, "Constant factor of the bound", {.low = 0, .high = 1e6, .low_open = true});
-  auto schedule = std::make_unique<Schedule>(Schedule{.needs_run_length = true});
+  auto schedule = std::make_unique<ScheduleConfig>(ScheduleConfig{.needs_run_length = true});
   schedule->start = [=](const Horizon& horizon) {
     const auto steps = static_cast<double>(horizon.steps);
     const long period = std::lround(scale * std::cbrt(steps * steps / (horizon.nodes * batch)));
@@ -55,7 +55,7 @@ std::unique_ptr<Schedule> lupa_fixed(Args& args) {
 // The next schedule counts its steps from the end of the warmup.
 class WarmupState final : public ScheduleState {
  public:
-  WarmupState(Horizon horizon, long steps, const Schedule& then) : steps_(steps) {
+  WarmupState(Horizon horizon, long steps, const ScheduleConfig& then) : steps_(steps) {
     horizon.steps = std::max(0L, horizon.steps - steps);
     then_ = then.start(horizon);
   }
@@ -79,7 +79,7 @@ class WarmupState final : public ScheduleState {
   std::unique_ptr<ScheduleState> then_;
 };
 
-std::unique_ptr<Schedule> warmup(Args& args) {
+std::unique_ptr<ScheduleConfig> warmup(Args& args) {
   const long steps =
       args.integer("steps", required, "Number of initial steps that average gradients", at_least(0));
   const auto then = schedules().make(args.policy("then", "every(16)", "Schedule to use after the warmup"));
@@ -131,7 +131,7 @@ class GrowingState final : public ScheduleState {
   std::size_t round_ = 0;
 };
 
-std::unique_ptr<Schedule> growing(Args& args) {
+std::unique_ptr<ScheduleConfig> growing(Args& args) {
   const long initial_period = args.integer("initial_period", 91, "Initial period in steps", between(1, 1e9));
   const double growth =
       args.number("growth", 0,
@@ -168,7 +168,7 @@ class StagesState final : public ScheduleState {
   long last_average_step_ = -1;
 };
 
-std::unique_ptr<Schedule> stages(Args& args) {
+std::unique_ptr<ScheduleConfig> stages(Args& args) {
   const auto steps = args.number_list("steps", std::vector<double>{0},
                                       "First step of each stage, starting with 0", at_least(0));
   const auto periods =
@@ -187,9 +187,9 @@ std::unique_ptr<Schedule> stages(Args& args) {
 }  // namespace
 }  // namespace schedule
 
-const Registry<Schedule>& schedules() {
+const Registry<ScheduleConfig>& schedules() {
   using namespace schedule;
-  static constexpr RegistryEntry<Schedule> items[] = {
+  static constexpr RegistryEntry<ScheduleConfig> items[] = {
       {"never", "No global averaging", never},
       {"every", "Global averaging with a fixed period", every},
       {"warmup", "Gradient averaging at first, then another schedule", warmup},
@@ -206,7 +206,7 @@ const Registry<Schedule>& schedules() {
        make_auto},
       {"stages", "A given period for each range of steps", stages},
   };
-  static constexpr Registry<Schedule> registry("schedule", items, make_extension_rule);
+  static constexpr Registry<ScheduleConfig> registry("schedule", items, make_extension_rule);
   return registry;
 }
 

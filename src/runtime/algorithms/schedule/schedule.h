@@ -1,5 +1,5 @@
-// Schedules decide when all nodes average. A Schedule holds the configuration; a ScheduleState holds the
-// state of a run, which is identical on all nodes.
+// Schedules decide when all nodes average. A ScheduleConfig holds the configuration; a ScheduleState holds
+// the state of a run, which is identical on all nodes.
 #pragma once
 
 #include <functional>
@@ -137,7 +137,7 @@ class ScheduleState {
   virtual void serialize(Archive& /*archive*/) {}
 };
 
-struct Schedule {
+struct ScheduleConfig {
   long min_period = 1;
   // Whether the schedule ever requests these averages.
   bool averages_parameters = true;
@@ -168,11 +168,11 @@ struct Schedule {
 
 // Returns `schedule` with a `start` function that constructs State(horizon, config...).
 template <class State, class... Config>
-std::unique_ptr<Schedule> make_schedule(Schedule schedule, Config... config) {
+std::unique_ptr<ScheduleConfig> make_schedule(ScheduleConfig schedule, Config... config) {
   schedule.start = [=](const Horizon& horizon) { return std::make_unique<State>(horizon, config...); };
-  return std::make_unique<Schedule>(std::move(schedule));
+  return std::make_unique<ScheduleConfig>(std::move(schedule));
 }
 
-const Registry<Schedule>& schedules();
+const Registry<ScheduleConfig>& schedules();
 
 }  // namespace tacit

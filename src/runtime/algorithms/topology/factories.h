@@ -7,9 +7,9 @@
 
 namespace tacit::topology {
 
-std::unique_ptr<Topology> make_random(Args& args);
-std::unique_ptr<Topology> make_push(Args& args);
-std::unique_ptr<Topology> make_matcha(Args& args);
-std::unique_ptr<Topology> make_file(Args& args);
+std::unique_ptr<TopologyConfig> make_random(Args& args);
+std::unique_ptr<TopologyConfig> make_push(Args& args);
+std::unique_ptr<TopologyConfig> make_matcha(Args& args);
+std::unique_ptr<TopologyConfig> make_file(Args& args);
 
 }  // namespace tacit::topology

@@ -13,7 +13,7 @@ namespace {
 
 using Rounds = std::vector<std::vector<Link>>;
 
-// Throws Error for an invalid round. Returns whether the rows of its W sum to one.
+// Throws RuntimeError for an invalid round. Returns whether the rows of its W sum to one.
 bool check_round(const std::string& name, int nodes, const std::vector<Link>& links) {
   constexpr double tolerance = 1e-6;
   std::vector<double> sent(nodes), received(nodes);
@@ -108,7 +108,7 @@ std::unique_ptr<Graph> Linked::make_graph(int nodes) const {
   return std::make_unique<CyclicGraph>(nodes, all, stochasticity);
 }
 
-std::unique_ptr<Topology> make_extension_topology(Args& args) {
+std::unique_ptr<TopologyConfig> make_extension_topology(Args& args) {
   return std::make_unique<ExtensionTopology>(args);
 }
 

@@ -7,9 +7,9 @@
 namespace tacit::topology {
 
 // Validates and stores the links of all rounds.
-class Linked : public Topology {
+class Linked : public TopologyConfig {
  public:
-  Linked(std::string name, std::unique_ptr<extension::Topology> definition)
+  Linked(std::string name, std::unique_ptr<extension::TopologyRule> definition)
       : name_(std::move(name)), definition_(std::move(definition)) {}
 
   [[nodiscard]] bool is_static(int nodes) const final { return rounds(nodes) == 1; }
@@ -19,10 +19,10 @@ class Linked : public Topology {
   [[nodiscard]] long rounds(int nodes) const;
 
   const std::string name_;
-  const std::unique_ptr<extension::Topology> definition_;
+  const std::unique_ptr<extension::TopologyRule> definition_;
 };
 
 // Returns the topology that a user has defined.
-std::unique_ptr<Topology> make_extension_topology(Args& args);
+std::unique_ptr<TopologyConfig> make_extension_topology(Args& args);
 
 }  // namespace tacit::topology

@@ -289,10 +289,10 @@ std::optional<std::vector<Edge>> undirected_edges(const Graph& graph, int nodes)
   return edges;
 }
 
-class Matcha final : public Topology {
+class Matcha final : public TopologyConfig {
  public:
   explicit Matcha(Args& args) {
-    const Spec base = args.policy("base", "ring", "Undirected topology that provides the edges");
+    const ParsedSpec base = args.policy("base", "ring", "Undirected topology that provides the edges");
     budget_ = args.number("budget", 0.5, "Expected fraction of the matchings that are active in a round",
                           positive_fraction());
     seed_ = args.integer("seed", 0, "Random seed for the active matchings", at_least(0));
@@ -300,7 +300,7 @@ class Matcha final : public Topology {
   }
 
   std::optional<std::string> validate(int nodes) const override {
-    if (nodes <= 1) return Topology::validate(nodes);
+    if (nodes <= 1) return TopologyConfig::validate(nodes);
     if (const auto reason = base_->validate(nodes)) return "matcha: invalid base topology: " + *reason;
     if (!base_->is_static(nodes)) return "matcha: base must be a static topology; try base=ring";
     const auto graph = base_->build(nodes);
@@ -330,7 +330,7 @@ class Matcha final : public Topology {
   bool is_static(int /*nodes*/) const override { return false; }
 
  private:
-  std::unique_ptr<Topology> base_;
+  std::unique_ptr<TopologyConfig> base_;
   double budget_;
   long seed_;
 };
@@ -364,7 +364,7 @@ MatchingPlan plan(int nodes, const std::vector<Matching>& matchings, double budg
   return {p, best_edge_weight(nodes, matchings, p)};
 }
 
-std::unique_ptr<Topology> make_matcha(Args& args) {
+std::unique_ptr<TopologyConfig> make_matcha(Args& args) {
   return make<Matcha>(args);
 }
 

@@ -55,14 +55,14 @@ class RandomRegularGraph {
   std::uint64_t counter_ = 0;
 };
 
-class Random final : public Topology {
+class Random final : public TopologyConfig {
  public:
   explicit Random(Args& args)
       : degree_(args.integer("degree", 4, "Number of neighbors per node", between(1, 1e6))),
         seed_(args.integer("seed", 0, "Random seed for the graph", at_least(0))) {}
 
   std::optional<std::string> validate(int nodes) const override {
-    if (nodes <= 1) return Topology::validate(nodes);
+    if (nodes <= 1) return TopologyConfig::validate(nodes);
     if (degree_ == 1 && nodes > 2) {
       return fmt::format("random: degree=1 can connect only 2 nodes, got {}; try a larger degree", nodes);
     }
@@ -155,7 +155,7 @@ class PushGraph final : public Graph {
   mutable std::vector<int> to_, from_, first_;
 };
 
-class Push final : public Topology {
+class Push final : public TopologyConfig {
  public:
   explicit Push(Args& args)
       : degree_(
@@ -163,7 +163,7 @@ class Push final : public Topology {
         seed_(args.integer("seed", 0, "Random seed for the choice of peers", at_least(0))) {}
 
   std::optional<std::string> validate(int nodes) const override {
-    if (nodes <= 1 || degree_ < nodes) return Topology::validate(nodes);
+    if (nodes <= 1 || degree_ < nodes) return TopologyConfig::validate(nodes);
     return fmt::format("push: degree={} needs at least {} nodes, got {}", degree_, degree_ + 1, nodes);
   }
 
@@ -180,11 +180,11 @@ class Push final : public Topology {
 
 }  // namespace
 
-std::unique_ptr<Topology> make_random(Args& args) {
+std::unique_ptr<TopologyConfig> make_random(Args& args) {
   return make<Random>(args);
 }
 
-std::unique_ptr<Topology> make_push(Args& args) {
+std::unique_ptr<TopologyConfig> make_push(Args& args) {
   return make<Push>(args);
 }
 

@@ -17,13 +17,13 @@ std::vector<double> Graph::exact_weights(long round, int node) const {
   return weights;
 }
 
-std::optional<std::string> Topology::validate(int nodes) const {
+std::optional<std::string> TopologyConfig::validate(int nodes) const {
   if (nodes >= 1) return std::nullopt;
   return fmt::format("a topology needs at least 1 node, got {}", nodes);
 }
 
-std::unique_ptr<Graph> Topology::build(int nodes) const {
-  if (const auto reason = validate(nodes)) throw Error(*reason);
+std::unique_ptr<Graph> TopologyConfig::build(int nodes) const {
+  if (const auto reason = validate(nodes)) throw RuntimeError(*reason);
   return make_graph(nodes);
 }
 
@@ -34,12 +34,12 @@ using Edges = std::vector<Edge>;
 
 // Returns a `Host` for the links that a `Definition` lists.
 template <class Definition, class Host = Linked>
-std::unique_ptr<Topology> linked(Args& args) {
+std::unique_ptr<TopologyConfig> linked(Args& args) {
   return std::make_unique<Host>(args.owner(), std::make_unique<Definition>());
 }
 
 // A symmetric topology with Metropolis-Hastings weights.
-class Undirected : public extension::Topology {
+class Undirected : public extension::TopologyRule {
   std::vector<Link> links(int nodes, long /*round*/) const final {
     return extension::metropolis(nodes, edges(nodes));
   }
@@ -101,7 +101,8 @@ class OnPowerOfTwo final : public Linked {
   using Linked::Linked;
 
   std::optional<std::string> validate(int nodes) const override {
-    if (nodes < 1 || std::has_single_bit(static_cast<unsigned>(nodes))) return Topology::validate(nodes);
+    if (nodes < 1 || std::has_single_bit(static_cast<unsigned>(nodes)))
+      return TopologyConfig::validate(nodes);
     const auto below = std::bit_floor(static_cast<unsigned>(nodes));
     return fmt::format("hypercube: the number of nodes must be a power of two, got {}; try {} or {}", nodes,
                        below, 2 * below);
@@ -119,7 +120,7 @@ class Hypercube final : public Undirected {
 };
 
 // Node i receives from i - 2^t for all 2^t < n. These nodes are distinct for every n.
-class Exponential final : public extension::Topology {
+class Exponential final : public extension::TopologyRule {
   std::vector<Link> links(int nodes, long /*round*/) const override {
     const int hops = std::bit_width(nodes - 1U);
     std::vector<Link> links;
@@ -158,7 +159,7 @@ class CompleteGraph final : public Graph {
   float weight_, self_;
 };
 
-class Complete final : public Topology {
+class Complete final : public TopologyConfig {
   std::unique_ptr<Graph> make_graph(int nodes) const override {
     return std::make_unique<CompleteGraph>(nodes);
   }
@@ -166,7 +167,7 @@ class Complete final : public Topology {
 
 // In round k, node i receives from i - 2^(k mod L), where L = ceil(log2 n). If n is a power of two, the
 // product over one period is exactly J.
-class OnePeer final : public extension::Topology {
+class OnePeer final : public extension::TopologyRule {
   long rounds(int nodes) const override { return std::bit_width(nodes - 1U); }
   std::vector<Link> links(int nodes, long round) const override {
     std::vector<Link> links;
@@ -205,7 +206,7 @@ class PairsGraph final : public Graph {
   Key key_;
 };
 
-class Pairs final : public Topology {
+class Pairs final : public TopologyConfig {
  public:
   explicit Pairs(Args& args) : seed_(args.integer("seed", 0, "Random seed for the pairings", at_least(0))) {}
 
@@ -222,9 +223,9 @@ class Pairs final : public Topology {
 }  // namespace
 }  // namespace topology
 
-const Registry<Topology>& topologies() {
+const Registry<TopologyConfig>& topologies() {
   using namespace topology;
-  static constexpr RegistryEntry<Topology> items[] = {
+  static constexpr RegistryEntry<TopologyConfig> items[] = {
       {"none", "No gossip", linked<None>},
       {"complete", "All-to-all; mixes in one round with n - 1 messages per node", make<Complete>},
       {"ring", "The previous and the next node", linked<Ring>},
@@ -243,7 +244,7 @@ const Registry<Topology>& topologies() {
       {"matcha", "Random matchings of a graph within a communication budget (MATCHA)", make_matcha},
       {"file", "A weighted graph from a text file", make_file},
   };
-  static constexpr Registry<Topology> registry("topology", items, make_extension_topology);
+  static constexpr Registry<TopologyConfig> registry("topology", items, make_extension_topology);
   return registry;
 }
 

@@ -48,14 +48,14 @@ class Graph {
 };
 
 // The configuration of a topology.
-class Topology {
+class TopologyConfig {
  public:
-  virtual ~Topology() = default;
+  virtual ~TopologyConfig() = default;
   // Returns an error message, with valid alternatives, if this number of nodes is unsupported.
   [[nodiscard]] virtual std::optional<std::string> validate(int nodes) const;
   // Returns a warning if this number of nodes is valid but probably unintended, such as a prime for a grid.
   [[nodiscard]] virtual std::optional<std::string> warning(int /*nodes*/) const { return std::nullopt; }
-  // Builds the graph. Throws Error if `nodes` is unsupported. A single node always gives W = [1].
+  // Builds the graph. Throws RuntimeError if `nodes` is unsupported. A single node always gives W = [1].
   [[nodiscard]] std::unique_ptr<Graph> build(int nodes) const;
   // Returns whether W is the same in every round.
   [[nodiscard]] virtual bool is_static(int /*nodes*/) const { return true; }
@@ -67,6 +67,6 @@ class Topology {
   [[nodiscard]] virtual std::unique_ptr<Graph> make_graph(int nodes) const = 0;
 };
 
-const Registry<Topology>& topologies();
+const Registry<TopologyConfig>& topologies();
 
 }  // namespace tacit

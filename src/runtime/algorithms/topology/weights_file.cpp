@@ -95,7 +95,7 @@ std::optional<std::size_t> find_invalid_sum(const std::vector<double>& sums) {
   return static_cast<std::size_t>(found - sums.begin());
 }
 
-// Classifies W by its row and column sums. Throws Error if the columns do not sum to one.
+// Classifies W by its row and column sums. Throws RuntimeError if the columns do not sum to one.
 Stochasticity stochasticity_of(const MixingWeights& weights, std::string_view name) {
   std::vector<double> rows(weights.nodes);
   std::vector<double> columns = rows;
@@ -126,7 +126,7 @@ std::string read_weights_file(const std::string& path) {
   return *text;
 }
 
-class FileTopology final : public Topology {
+class FileTopology final : public TopologyConfig {
  public:
   explicit FileTopology(Args& args)
       : path_(args.text("path", required, "Text file with the rows of W or with lines 'i j weight'")) {
@@ -134,7 +134,7 @@ class FileTopology final : public Topology {
   }
 
   std::optional<std::string> validate(int nodes) const override {
-    if (nodes <= 1 || nodes == weights_.nodes) return Topology::validate(nodes);
+    if (nodes <= 1 || nodes == weights_.nodes) return TopologyConfig::validate(nodes);
     return fmt::format("file: {} defines {} nodes, but the job has {}; run with {} nodes", path_,
                        weights_.nodes, nodes, weights_.nodes);
   }
@@ -171,7 +171,7 @@ MixingWeights parse_weights(std::string_view text, std::string_view name) {
   return result;
 }
 
-std::unique_ptr<Topology> make_file(Args& args) {
+std::unique_ptr<TopologyConfig> make_file(Args& args) {
   return make<FileTopology>(args);
 }
 

@@ -18,8 +18,8 @@ struct MixingWeights {
 // * Dense: n lines of n weights. Row i holds the weights that node i applies to each node's model.
 // * Sparse: one line "i j weight" per nonzero entry, including the diagonal, with nodes numbered from 0.
 // Three lines of three values are dense. Columns, and for gossip also rows, must sum to one within 5e-6, so
-// six digits suffice. If only the columns do, W uses push-sum. Throws Error with `name` and the offending
-// line, row or column.
+// six digits suffice. If only the columns do, W uses push-sum. Throws RuntimeError with `name` and the
+// offending line, row or column.
 MixingWeights parse_weights(std::string_view text, std::string_view name);
 
 }  // namespace tacit::topology

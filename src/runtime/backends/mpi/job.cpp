@@ -46,7 +46,7 @@ int MpiJob::on_finalize(MPI_Comm /*self*/, int /*key*/, void* /*value*/, void* /
   if (job != nullptr && job->running_ && !exiting) {
     const std::string message = "MPI_Finalize was called during a session; end the session first";
     fmt::print(stderr, "tacit: mpi: {}\n", message);
-    job->fail_all(Error(message));
+    job->fail_all(RuntimeError(message));
   }
   delete job;
   return MPI_SUCCESS;

@@ -12,13 +12,14 @@ namespace tacit::mpi {
 class MpiJob {
  public:
   // Returns the job of this process, creating it on first use. The job ends at exit or at MPI_Finalize, after
-  // which this throws Error. `hosts` is passed to Processes and must be the same in every call.
+  // which this throws RuntimeError. `hosts` is passed to Processes and must be the same in every call.
   static MpiJob& instance(const std::vector<double>& hosts);
   ~MpiJob();
 
   [[nodiscard]] const Processes& processes() const { return processes_; }
   [[nodiscard]] MpiTransport& transport() { return transport_; }
-  // Sets how long a wait may last without data and without a heartbeat. Throws Error if the job has failed.
+  // Sets how long a wait may last without data and without a heartbeat. Throws RuntimeError if the job has
+  // failed.
   void set_timeouts(double timeout_s, double heartbeat_timeout_s);
 
   // Returns the `text` of every rank, in rank order. Collective.

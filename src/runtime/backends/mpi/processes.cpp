@@ -37,7 +37,7 @@ std::string singleton_error() try {
       "mpi: {} reports {} processes, but MPI sees only one; use the launcher of the MPI implementation that "
       "tacit was built with (mpirun.openmpi, mpirun.mpich, srun --mpi=...)",
       identity.launcher, identity.size);
-} catch (const Error& error) {
+} catch (const RuntimeError& error) {
   return error.what();
 }
 
@@ -69,7 +69,7 @@ void check(int result, const char* call) {
 Processes::Processes(const std::vector<double>& host_ids) {
   const std::string launch_error = singleton_error();
   initialize();
-  if (size == 1 && !launch_error.empty()) throw Error(launch_error);
+  if (size == 1 && !launch_error.empty()) throw RuntimeError(launch_error);
   if (!host_ids.empty() && host_ids.size() != static_cast<std::size_t>(size)) {
     fail("mpi: `hosts` must have one entry for each of the {} processes, got {}", size, host_ids.size());
   }

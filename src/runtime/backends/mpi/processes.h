@@ -12,7 +12,7 @@
 
 namespace tacit::mpi {
 
-// Throws Error if an MPI call failed.
+// Throws RuntimeError if an MPI call failed.
 void check(int result, const char* call);
 
 struct Processes {

@@ -46,7 +46,7 @@ void StatusTable::abort(const std::string& reason, ErrorKind kind) {
 
 void StatusTable::check(double heartbeat_timeout_s) {
   const std::lock_guard lock(mutex_);
-  if (!reason_.empty()) throw Error(reason_, kind_);
+  if (!reason_.empty()) throw RuntimeError(reason_, kind_);
   const double now_s = monotonic_seconds(), bytes = bytes_transferred();
   if (now_s - last_check_s_ < check_interval_s) return;
   const double passed_s = bytes == last_bytes_ ? std::min(now_s - last_check_s_, max_interval_s) : 0;

@@ -22,8 +22,9 @@ class StatusTable {
   // Marks the job as aborted. Only the first reason is kept.
   void abort(const std::string& reason, ErrorKind kind = ErrorKind::peer_lost);
 
-  // Throws Error if the job was aborted, a rank has exited, or a rank's heartbeat has timed out. Time during
-  // which data moves does not count, because transfers delay heartbeats. Call repeatedly while waiting.
+  // Throws RuntimeError if the job was aborted, a rank has exited, or a rank's heartbeat has timed out. Time
+  // during which data moves does not count, because transfers delay heartbeats. Call repeatedly while
+  // waiting.
   void check(double heartbeat_timeout_s);
   // Returns the last known status of the other ranks, one per line.
   [[nodiscard]] std::string describe_others() const;

@@ -169,7 +169,8 @@ Request JobBackend::exchange_with_all(const Message& message, std::span<const st
 }
 
 Engine& JobBackend::open_engine() {
-  if (const auto failure = connections_->membership().failure()) throw Error(*failure, ErrorKind::peer_lost);
+  if (const auto failure = connections_->membership().failure())
+    throw RuntimeError(*failure, ErrorKind::peer_lost);
   ++engines_;
   context_.begin = std::chrono::steady_clock::now();
   return engine_.emplace(connections_->transport(), context_);
@@ -216,7 +217,7 @@ void JobBackend::await_transfers(const std::function<void()>& wait, const std::f
   try {
     wait();
   } catch (const MembershipChanged&) {  // NOLINT(bugprone-empty-catch): the round may have its commit
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     const bool is_remote = error.kind() == ErrorKind::peer_lost || error.kind() == ErrorKind::timeout;
     int member = connections_->failed_member();
     if (const int node = late_node(); member < 0 && node >= 0)

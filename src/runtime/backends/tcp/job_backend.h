@@ -23,7 +23,7 @@ struct JobGroup {
 // only closes its connections; it is the job that tells the other ranks why.
 class JobBackend final : public ProcessBackend, private Commits {
  public:
-  // Throws Error unless the group includes this rank once. Does not wait for the other ranks.
+  // Throws RuntimeError unless the group includes this rank once. Does not wait for the other ranks.
   JobBackend(JobGroup group, double timeout_s);
   ~JobBackend() override;
 

@@ -20,7 +20,7 @@ class StorePort {
   // Connects to serve() on rank 0. `done` receives null after a failure.
   using Dial = std::function<void(std::function<void(std::unique_ptr<Stream>)> done)>;
 
-  // `dial` is empty on rank 0. Throws Error.
+  // `dial` is empty on rank 0. Throws RuntimeError.
   StorePort(EventLoop& loop, Dial dial);
   ~StorePort();
   StorePort(const StorePort&) = delete;

@@ -74,9 +74,9 @@ class TcpBackend final : public ProcessBackend,
   EventLoop& event_loop() override { return loop_; }
   Store store() override;
   void check(double seconds) override {
-    if (members_.fails_within(seconds)) throw Error(*members_.failure(), ErrorKind::peer_lost);
+    if (members_.fails_within(seconds)) throw RuntimeError(*members_.failure(), ErrorKind::peer_lost);
   }
-  void abort(const std::string& reason) override { report_failure(Error(reason)); }
+  void abort(const std::string& reason) override { report_failure(RuntimeError(reason)); }
   void restart() override { report_own_failure("it restarts the job", ErrorKind::planned_restart); }
   bool is_restarting() const override { return members_.failure_kind() == ErrorKind::planned_restart; }
   void end() override;
@@ -233,7 +233,7 @@ void TcpBackend::fail_missing_ranks(Coordinator& coordinator) {
                     rejections.empty() ? "" : "; rejected connections: ", rejections),
         ErrorKind::timeout);
   });
-  throw Error(*members_.failure(), members_.failure_kind());
+  throw RuntimeError(*members_.failure(), members_.failure_kind());
 }
 
 // Connects to the coordinator. Every rank also listens for connections from higher ranks.

@@ -16,7 +16,7 @@ class Stream;
 std::unique_ptr<Backend> make_backend(const JobSettings& settings);
 
 // A rank's membership in a job that communicates through channels instead of an Engine, as a script does. It
-// implements private_api/job.h, which has the contract. Thread-safe. Failures throw Error.
+// implements private_api/job.h, which has the contract. Thread-safe. Failures throw RuntimeError.
 class Job {
  public:
   struct Store {

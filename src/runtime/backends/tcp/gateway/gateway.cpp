@@ -49,8 +49,8 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   }
   ~TlsGateway() override { loop_.stop(); }
 
-  State poll() override {
-    State result;
+  LaunchState poll() override {
+    LaunchState result;
     loop_.run([&] {
       result = state_;
       result.has_running_machines = registrar_ && registrar_->has_running_machines();
@@ -137,7 +137,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
       listener_.open(is_loopback ? resolve_host(settings_.invitation.host, "the invitation").front()
                                  : Listener::all_interfaces,
                      port);
-    } catch (const Error&) {
+    } catch (const RuntimeError&) {
       return false;
     }
     self_.port = settings_.public_port > 0 ? settings_.public_port : listener_.port();
@@ -157,7 +157,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     try {
       const std::vector<std::string> addresses = resolve_host(settings_.invitation.host, "the first machine");
       first_address_ = addresses[attempts_ % addresses.size()];
-    } catch (const Error& error) {  // its name may exist only while it runs
+    } catch (const RuntimeError& error) {  // its name may exist only while it runs
       return on_registrar_unreachable(error.what());
     }
     dial({first_address_, settings_.invitation.port, -1, connect_s, handshake_s}, ConnectionKind::launcher,
@@ -171,7 +171,6 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
            if (!result.stream) return on_registrar_unreachable(result.error);
            is_dialing_ = false;
            attempts_ = 0;
-           limit_retransmissions(result.stream->socket());
            // Not earlier, or this machine might take the first one's port.
            if (self_.port == 0 && !listen(preferred_port())) listen(0);
            on_registrar(std::move(result.stream));
@@ -197,8 +196,10 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     const auto disconnect = [this](const std::string&) {
       if (!state_.roster) return loop_.post([this] { connect_to_registrar(); });
       if (state_.failure.empty() && state_.roster->options.min_ranks == 0)
-        state_.failure = "the first machine has exited, or has been unreachable for two minutes";
+        state_.failure = "the first machine has exited, or has become unreachable";
     };
+    registrar_socket_ = stream->socket();
+    limit_retransmissions(registrar_socket_, max_outage_s());
     channel_.emplace(std::move(stream), ControlChannel::Callbacks{receive, disconnect});
     if (is_applying_) send({LauncherMessage::Kind::apply, pack(self_)});
   }
@@ -214,6 +215,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
         if (state_.roster) state_.failure = message.text;
         return;
       case Kind::restart: state_.is_restart_planned = true; return;
+      case Kind::no_restart: state_.is_restart_forbidden = true; return;
       case Kind::conflict:
       case Kind::stop:
         state_.has_conflict = message.kind == Kind::conflict;
@@ -229,6 +231,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   void on_options(const JobOptions& options) {
     const bool is_known = state_.options && state_.options->share == options.share;
     state_.options = options;
+    limit_retransmissions(registrar_socket_, max_outage_s());
     if (is_known) return;
     share_client_.reset();
     if (options.share.empty() || options.machines == 1) return;
@@ -290,9 +293,17 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     });
   }
 
+  // Returns how long a silent connection to another gateway stays open. It outlasts the ranks' heartbeats.
+  [[nodiscard]] double max_outage_s() const {
+    constexpr double margin_s = 10;
+    const double default_s = JobOptions().heartbeat_timeout_s;
+    const std::optional<JobOptions>& options = registrar_ ? settings_.options : state_.options;
+    return margin_s + (options ? std::max(options->heartbeat_timeout_s, default_s) : default_s);
+  }
+
   // Prepares a connection to another gateway.
   std::unique_ptr<Stream> adopt(std::unique_ptr<Stream> stream) {
-    configure_gateway_socket(stream->socket());
+    configure_gateway_socket(stream->socket(), max_outage_s());
     return traffic_.watch(std::move(stream));
   }
 
@@ -324,6 +335,15 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   void on_joined() override {
     state_.have_ranks_joined = true;
     if (registrar_) registrar_->on_ranks_joined();
+  }
+
+  void on_finished() override {
+    if (share_server_) share_server_->on_finished();
+  }
+
+  void forbid_restart() override {
+    state_.is_restart_forbidden = true;
+    send({LauncherMessage::Kind::no_restart});
   }
 
   MachineStatus status(const std::optional<Progress>& progress) override {
@@ -367,7 +387,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   void on_connected(AuthenticatedPeer peer) override {
     peer.stream = adopt(std::move(peer.stream));
     if (peer.hello.purpose == ConnectionKind::forward) return router_.serve_machine(std::move(peer.stream));
-    limit_retransmissions(peer.stream->socket());
+    limit_retransmissions(peer.stream->socket(), max_outage_s());
     if (peer.hello.purpose == ConnectionKind::launcher)
       return registrar_->accept(std::move(peer.stream), peer.address);
     if (!share_server_) return;
@@ -395,7 +415,8 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
   std::optional<Acceptor> ranks_;
   std::optional<Registrar> registrar_;     // on the first machine
   std::optional<ControlChannel> channel_;  // to the registrar
-  State state_;
+  int registrar_socket_ = -1;              // which `channel_` owns
+  LaunchState state_;
   std::set<std::string> notified_;
   std::string first_address_;  // numeric
   bool is_applying_ = false, is_dialing_ = false;
@@ -408,11 +429,11 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
 
 }  // namespace
 
-Gateway::State Gateway::await(const std::function<bool(const State&)>& is_ready) {
+Gateway::LaunchState Gateway::await(const std::function<bool(const LaunchState&)>& is_ready) {
   constexpr double timeout_s = 3600;
   double until_s = monotonic_seconds() + timeout_s;
   for (;;) {
-    State state = poll();
+    LaunchState state = poll();
     if (state.is_invited) until_s = monotonic_seconds() + timeout_s;
     for (const std::string& notice : state.notices) fmt::print(stderr, "tacit: {}\n", notice);
     if (state.stop) fail<ErrorKind::peer_lost>("{}", state.stop->empty() ? "the job has ended" : *state.stop);

@@ -29,7 +29,7 @@ struct GatewaySettings {
 // Runs in the launcher, or under another launcher in each machine's first rank. Thread-safe.
 class Gateway {
  public:
-  struct State {
+  struct LaunchState {
     std::optional<JobOptions> options;  // once the first machine has answered
     std::optional<Roster> roster;       // once the start for which this machine has applied begins
     std::string failure;                // of another machine, which ends that start
@@ -41,12 +41,13 @@ class Gateway {
     bool is_invited = false;          // connected to another machine's registrar
     bool have_ranks_joined = false;   // a Job, through which they learn of that failure themselves
     bool is_restart_planned = false;  // so the ranks' exits are no sign of a failure
+    bool is_restart_forbidden = false;  // because it would fail in the same way
     bool has_running_machines = false;  // on the first machine, whether others may still need it
   };
 
   virtual ~Gateway() = default;
 
-  [[nodiscard]] virtual State poll() = 0;
+  [[nodiscard]] virtual LaunchState poll() = 0;
   // Ends this machine's current start, if any, and asks to take part in the next one.
   virtual void apply(int ranks, int restarts) = 0;
   // Reports that this machine's ranks have exited, or that one has failed.
@@ -57,12 +58,12 @@ class Gateway {
   // Stops mirroring, and waits until no connection passes through this gateway, for at most `seconds`.
   virtual void drain(double seconds) = 0;
 
-  // Polls until `is_ready` holds, and prints the notices meanwhile. Throws Error if the job stops, or after
-  // an hour, which only the first machine counts while they are connected. `is_ready` may throw too.
-  State await(const std::function<bool(const State&)>& is_ready);
+  // Polls until `is_ready` holds, and prints the notices meanwhile. Throws RuntimeError if the job stops, or
+  // after an hour, which only the first machine counts while they are connected. `is_ready` may throw too.
+  LaunchState await(const std::function<bool(const LaunchState&)>& is_ready);
 };
 
-// Throws Error if there is no secret, or if the first machine's port is in use.
+// Throws RuntimeError if there is no secret, or if the first machine's port is in use.
 std::unique_ptr<Gateway> make_gateway(const GatewaySettings& settings);
 
 }  // namespace tacit::tcp

@@ -16,8 +16,8 @@ void Registrar::accept(std::unique_ptr<Stream> stream, const std::string& addres
   const auto disconnect = [this, &client](const std::string&) {
     client.application.reset();
     if (roster_ && client.index >= 0)
-      on_end(client, fmt::format("machine {} ({}) has exited, or has been unreachable for two minutes",
-                                 client.index, roster_->machine(client.index).host));
+      on_end(client, fmt::format("machine {} ({}) has exited, or has become unreachable", client.index,
+                                 roster_->machine(client.index).host));
     loop_.post([this] {
       clients_.remove_if([](const Applicant& candidate) { return !candidate.channel->is_open(); });
     });
@@ -67,6 +67,7 @@ void Registrar::on_message(Applicant& client, const LauncherMessage& message) {
     return on_application(client, unpack<Machine>(message.text));
   if (message.kind == LauncherMessage::Kind::end) return on_end(client, message.text);
   if (message.kind == LauncherMessage::Kind::conflict) return send_stop(message);
+  if (message.kind == LauncherMessage::Kind::no_restart) return forbid_restart(client);
   if (message.kind != LauncherMessage::Kind::call)
     fail("it sent a message that is reserved for the registrar");
   for (Applicant& other : clients_) {
@@ -93,8 +94,17 @@ void Registrar::on_end(Applicant& client, const std::string& failure) {
     has_success_ = true;
     return reject_applicants();
   }
-  const bool is_tolerated = options_.min_ranks > 0 || (tolerates_failures_ && index > 0);
-  if (!is_tolerated) fail_start(failure);
+  if (!tolerates_failure_of(index)) fail_start(failure);
+}
+
+bool Registrar::tolerates_failure_of(int index) const {
+  return options_.min_ranks > 0 || (tolerates_failures_ && index > 0);
+}
+
+// If the job continues without the failing machine, the other machines may still restart later.
+void Registrar::forbid_restart(const Applicant& failing) {
+  if (failing.index < 0 || tolerates_failure_of(failing.index)) return;
+  for (Applicant& client : clients_) send(client, {LauncherMessage::Kind::no_restart});
 }
 
 void Registrar::reject_applicants() {
@@ -132,7 +142,7 @@ void Registrar::try_to_start() {
   for (const Applicant* client : chosen) roster.machines.push_back(*client->application);
   try {
     roster.check();
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return stop(error.what());
   }
   for (Applicant& client : clients_) client.index = -1;

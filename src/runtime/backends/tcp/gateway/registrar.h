@@ -46,6 +46,8 @@ class Registrar {
   void on_application(Applicant& client, Machine machine);
   void on_end(Applicant& client, const std::string& failure);
   void fail_start(const std::string& failure);
+  [[nodiscard]] bool tolerates_failure_of(int index) const;
+  void forbid_restart(const Applicant& failing);
   void reject_applicants();
   void try_to_start();
   void try_to_replace(Applicant& client);

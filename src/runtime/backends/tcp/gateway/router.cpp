@@ -32,6 +32,8 @@ void Router::serve_rank(std::unique_ptr<Stream> stream) {
   read_header<LocalRequest>(std::move(stream), [this](std::unique_ptr<Stream> client, LocalRequest request) {
     if (!roster_ || request.machine >= std::ssize(roster_->machines)) return;
     if (request.machine == LocalRequest::has_joined) return network_.on_joined();
+    if (request.machine == LocalRequest::has_finished) return network_.on_finished();
+    if (request.machine == LocalRequest::forbids_restart) return network_.forbid_restart();
     if (request.machine == LocalRequest::get_status) return send_status(std::move(client), std::nullopt);
     if (request.machine == LocalRequest::has_progress)
       return read_header<Progress>(std::move(client), std::bind_front(&Router::send_status, this));

@@ -26,6 +26,10 @@ class Router {
     virtual void on_relay(const Machine& origin, const Machine& other) = 0;
     // Reports that this machine's ranks have joined a Job.
     virtual void on_joined() = 0;
+    // Reports that all ranks of that Job have finished.
+    virtual void on_finished() = 0;
+    // Reports that a rank is about to fail, and that a restart would fail in the same way.
+    virtual void forbid_restart() = 0;
     // Returns the answer to a rank, which may have reported its progress.
     virtual MachineStatus status(const std::optional<Progress>& progress) = 0;
 

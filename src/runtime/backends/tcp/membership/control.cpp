@@ -31,7 +31,7 @@ void ControlChannel::read_next() {
     MessageHeader header{};
     try {
       header = read_message_header(header_);
-    } catch (const Error& invalid) {
+    } catch (const RuntimeError& invalid) {
       return close(invalid.what());
     }
     body_.resize(header.length);
@@ -46,7 +46,7 @@ void ControlChannel::dispatch(const MessageHeader& header) {
   if (checksum(header_, body_) != header.checksum) return close("received a corrupted control message");
   try {
     callbacks_.on_message(header.type, body_);
-  } catch (const Error& invalid) {
+  } catch (const RuntimeError& invalid) {
     return close(invalid.what());
   }
   if (open_) read_next();

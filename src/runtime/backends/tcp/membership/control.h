@@ -25,8 +25,8 @@ struct FailurePolicy {
   std::optional<Roster> roster = {};
 };
 
-// Computes a round's result on the coordinator from the contributions in rank order. Throwing Error fails the
-// job.
+// Computes a round's result on the coordinator from the contributions in rank order. Throwing RuntimeError
+// fails the job.
 using Combiner = std::function<std::string(const std::vector<std::string>& parts)>;
 
 // A control connection with checksummed messages. Use only on the event loop thread, and do not destroy it
@@ -34,7 +34,7 @@ using Combiner = std::function<std::string(const std::vector<std::string>& parts
 class ControlChannel {
  public:
   struct Callbacks {
-    // Throwing Error closes the channel.
+    // Throwing RuntimeError closes the channel.
     std::function<void(MessageType type, std::string_view text)> on_message;
     std::function<void(const std::string& reason)> on_closed;  // called once
     std::function<void()> on_flushed = [] {};                  // all queued messages have been written
@@ -74,7 +74,7 @@ class ControlEndpoint {
   ControlEndpoint& operator=(const ControlEndpoint&) = delete;
 
   // Runs a control round: each rank contributes `text` and receives the combined result. All ranks must enter
-  // the same rounds in the same order. Throws Error if the job fails. Call on the node's thread.
+  // the same rounds in the same order. Throws RuntimeError if the job fails. Call on the node's thread.
   std::string run_round(RoundKind kind, const std::string& text, const Combiner& combine);
   // The two halves of run_round(). wait_result() returns nullopt on timeout.
   void start_round(RoundKind kind, const std::string& text, const Combiner& combine);

@@ -310,7 +310,7 @@ void Coordinator::complete_round() {
     result.text = combine_(parts);
     broadcast(MessageType::heartbeat, make_heartbeat());
     broadcast(MessageType::result, pack(result));
-  } catch (const Error& error) {
+  } catch (const RuntimeError& error) {
     return fail_job(error.what(), error.kind());
   }
   pending_result_ = std::move(result);

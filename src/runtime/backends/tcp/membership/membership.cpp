@@ -11,7 +11,7 @@ namespace tacit::tcp {
 
 void throw_failure(const std::string& failure, ErrorKind kind) {
   if (kind == ErrorKind::evicted) throw LeftBehind(failure);
-  throw Error(failure, kind);
+  throw RuntimeError(failure, kind);
 }
 
 Membership::Membership(int rank, int size, std::function<void()> poll)
@@ -176,7 +176,7 @@ Outcome Membership::await_outcome(const Vote& vote, double seconds) {
     return committed_.contains(vote.ballot) || failure_ || is_superseded();
   });
   if (committed_.erase(vote.ballot) > 0) return Outcome::committed;
-  if (failure_) throw Error(*failure_, ErrorKind::peer_lost);
+  if (failure_) throw RuntimeError(*failure_, ErrorKind::peer_lost);
   return is_superseded() ? Outcome::aborted : Outcome::pending;
 }
 

@@ -18,13 +18,13 @@ namespace tacit::tcp {
 
 // Thrown when the job continues without this otherwise healthy process: it was suspended or unreachable for
 // too long, or the member that was admitting it failed. The process may rejoin with a new backend.
-class LeftBehind final : public Error {
+class LeftBehind final : public RuntimeError {
  public:
-  explicit LeftBehind(const std::string& message) : Error(message, ErrorKind::peer_lost) {}
+  explicit LeftBehind(const std::string& message) : RuntimeError(message, ErrorKind::peer_lost) {}
 };
 // Begins the message of a failure whose kind is ErrorKind::evicted.
 inline const std::string eviction_notice = "this rank was evicted from the job";
-// Throws LeftBehind for an eviction, and Error otherwise.
+// Throws LeftBehind for an eviction, and RuntimeError otherwise.
 [[noreturn]] void throw_failure(const std::string& failure, ErrorKind kind);
 
 // Of a vote. All voters that remain members learn the same one.
@@ -83,7 +83,7 @@ class Membership {
   void mark_started(std::uint64_t round);
   // Records the coordinator's commit of a ballot for which this rank has voted.
   void commit(std::uint64_t ballot);
-  // Waits for the outcome of this rank's vote, and forgets it. Throws Error if the job fails first.
+  // Waits for the outcome of this rank's vote, and forgets it. Throws RuntimeError if the job fails first.
   Outcome await_outcome(const Vote& vote, double seconds);
   // Sets a callback for failures and membership changes, which runs immediately if the job has already
   // failed. Passing nullptr removes it and waits for any running call.
@@ -93,7 +93,7 @@ class Membership {
 
   // Runs `edit` under the mutex and wakes the threads in wait().
   void update(const std::function<void()>& edit);
-  // Returns true once `ready` holds, or false on timeout. Throws Error if the job fails, and
+  // Returns true once `ready` holds, or false on timeout. Throws RuntimeError if the job fails, and
   // MembershipChanged if its membership changes.
   bool wait(const std::function<bool()>& ready, double seconds);
 

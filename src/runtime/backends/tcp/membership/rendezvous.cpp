@@ -182,12 +182,12 @@ Endpoint Rendezvous::probe(double seconds) {
     try {
       if (!listener_) listen(identity_.master, identity_.port, 1);
       return await_clients(seconds);
-    } catch (const Error&) {  // the port is in use, so probe its owner
+    } catch (const RuntimeError&) {  // the port is in use, so probe its owner
     }
   }
   try {
     if (!identity_.master.empty()) self_.address = own_interface(identity_.master).address;
-  } catch (const Error&) {  // the rendezvous reports this error later
+  } catch (const RuntimeError&) {  // the rendezvous reports this error later
     return {};
   }
   for (int round = 0;; ++round) {
@@ -272,7 +272,7 @@ void Rendezvous::start_advertising() {
   try {
     if (master_vacant && !master_listener_ && (is_master_host || settings_.local))
       master_listener_ = make_listener(endpoint_.address, master_.port, 1);
-  } catch (const Error&) {  // the port is in use
+  } catch (const RuntimeError&) {  // the port is in use
   }
   if (master_vacant && !(master_listener_ && is_master_host) && is_coordinator_) {
     Hello local = policy_.hello();
@@ -291,7 +291,7 @@ void Rendezvous::maintain_file(const std::stop_token& stop) {
     try {
       if (is_coordinator_ && read_rendezvous_file(settings_.rendezvous) != endpoint_)
         write_rendezvous_file(settings_.rendezvous, endpoint_);
-    } catch (const Error&) {  // the disk may be temporarily full
+    } catch (const RuntimeError&) {  // the disk may be temporarily full
     }
     pause.wait_for(lock, stop, to_duration(advertise_interval_s), [] { return false; });
   }

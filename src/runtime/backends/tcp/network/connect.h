@@ -47,8 +47,8 @@ class Listener {
   Listener(EventLoop& loop, const ListenerOptions& options, AcceptPolicy& policy);
   ~Listener();
 
-  // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws Error if
-  // none is free.
+  // Listens on the first free port in [first, first + count), or on any port if `first` is 0. Throws
+  // RuntimeError if none is free.
   void open(const std::string& address, int first, int count = 1);
   [[nodiscard]] int port() const { return port_; }
   [[nodiscard]] std::size_t pending_count() const { return pending_.size(); }

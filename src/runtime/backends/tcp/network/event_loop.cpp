@@ -73,7 +73,7 @@ double EventLoop::now() const {
 }
 
 // Outlives the Wakeup while Asio holds a handler.
-struct Wakeup::State {
+struct Wakeup::SharedTask {
   std::function<void()> task;  // accessed only on the loop thread
   std::atomic<bool> scheduled{false};
   std::pmr::unsynchronized_pool_resource memory;  // serves one handler at a time
@@ -87,10 +87,11 @@ struct Wakeup::Handler {
     if (state->task) state->task();
   }
 
-  std::shared_ptr<State> state;
+  std::shared_ptr<SharedTask> state;
 };
 
-Wakeup::Wakeup(EventLoop& loop, std::function<void()> task) : loop_(loop), state_(std::make_shared<State>()) {
+Wakeup::Wakeup(EventLoop& loop, std::function<void()> task)
+    : loop_(loop), state_(std::make_shared<SharedTask>()) {
   state_->task = std::move(task);
 }
 

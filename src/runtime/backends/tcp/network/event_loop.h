@@ -63,11 +63,11 @@ class Wakeup {
   void notify();
 
  private:
-  struct State;
+  struct SharedTask;
   struct Handler;
 
   EventLoop& loop_;
-  std::shared_ptr<State> state_;
+  std::shared_ptr<SharedTask> state_;
 };
 
 }  // namespace tacit::tcp

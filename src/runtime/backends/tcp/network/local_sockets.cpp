@@ -75,6 +75,14 @@ void LocalNetwork::report_joined() const {
   ask(gateway, {.machine = LocalRequest::has_joined});
 }
 
+void LocalNetwork::report_finished() const {
+  ask(gateway, {.machine = LocalRequest::has_finished});
+}
+
+void LocalNetwork::forbid_restart() const {
+  ask(gateway, {.machine = LocalRequest::forbids_restart});
+}
+
 std::string machine_address(int machine) {
   return fmt::format("{}{}", machine_prefix, machine);
 }

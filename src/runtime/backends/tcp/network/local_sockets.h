@@ -44,7 +44,11 @@ struct LocalNetwork {
   static std::optional<LocalNetwork> find(const std::string& gateway, int rank);
   // Tells the gateway that this rank learns of failures from the job, and so needs no signal.
   void report_joined() const;
-  // Returns the gateway's status, after reporting any progress. Throws Error if it has exited.
+  // Tells the gateway that all ranks have finished, so that no save is in progress.
+  void report_finished() const;
+  // Tells the gateway that this rank is about to fail, and that a restart would fail in the same way.
+  void forbid_restart() const;
+  // Returns the gateway's status, after reporting any progress. Throws RuntimeError if it has exited.
   [[nodiscard]] MachineStatus status(const std::optional<Progress>& progress) const;
   // Returns false if another rank of this machine has called it in this start.
   [[nodiscard]] bool claim_report() const;
@@ -54,7 +58,7 @@ struct LocalNetwork {
 struct LocalRequest {
   static constexpr std::int32_t get_roster = -1, has_joined = -2, get_status = -3;
   static constexpr std::int32_t has_progress = -4;  // a Progress follows
-  static constexpr std::int32_t claims_report = -5;
+  static constexpr std::int32_t claims_report = -5, has_finished = -6, forbids_restart = -7;
 
   std::int32_t machine = get_roster;  // to connect to, or one of the above
   std::int32_t port = 0;

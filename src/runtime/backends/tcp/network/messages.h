@@ -41,7 +41,7 @@ inline constexpr std::size_t message_header_bytes = sizeof(MessageHeader);
 
 // Returns the maximum body size of a message type in bytes. Check it before allocating.
 std::size_t max_message_bytes(MessageType type);
-// Parses a header. Throws Error if it is invalid or the length exceeds the limit for its type.
+// Parses a header. Throws RuntimeError if it is invalid or the length exceeds the limit for its type.
 MessageHeader read_message_header(std::span<const std::byte> from);
 // Returns the checksum of a serialized header and its body.
 std::uint32_t checksum(std::span<const std::byte> header, std::string_view text);
@@ -133,6 +133,7 @@ struct LauncherMessage {
     stop,      // to a machine: no further start follows; `text` is the reason, unless the job has succeeded
     restart,   // to a machine: its ranks are about to exit, so that replacements can join the next start
     conflict,  // passed on to all: the machines' shared files forbid any start; `text` has the user's choices
+    no_restart,  // passed on: the failure that is about to end this start would recur after a restart
   };
 
   Kind kind = Kind::notice;
@@ -169,7 +170,7 @@ inline constexpr std::tuple max_values{true,
                                        static_cast<Channel>(channels - 1),
                                        RoundKind::finish,
                                        ErrorKind::planned_restart,
-                                       LauncherMessage::Kind::conflict};
+                                       LauncherMessage::Kind::no_restart};
 
 template <class T>
 void write(std::string& out, T& value) {
@@ -188,7 +189,7 @@ void write(std::string& out, T& value) {
   }
 }
 
-// Removes and returns the first `count` bytes of `in`. Throws Error if it is too short.
+// Removes and returns the first `count` bytes of `in`. Throws RuntimeError if it is too short.
 std::string_view take(std::string_view& in, std::size_t count);
 
 template <class T>
@@ -225,7 +226,7 @@ std::string pack(T value) {
   return out;
 }
 
-// Parses the body of a message. Throws Error if it is malformed.
+// Parses the body of a message. Throws RuntimeError if it is malformed.
 template <class T>
 T unpack(std::string_view text) {
   T value;
@@ -236,7 +237,8 @@ T unpack(std::string_view text) {
 
 // Describes which config entries differ between which ranks. Returns nullopt if all match.
 std::optional<std::string> config_mismatch(const std::vector<RankInfo>& ranks);
-// Combines the rendezvous contributions into the member list. Throws Error if the configurations differ.
+// Combines the rendezvous contributions into the member list. Throws RuntimeError if the configurations
+// differ.
 std::string combine_rank_infos(const std::vector<std::string>& parts);
 // Returns, for example, "ranks 0, 2-5 and 7".
 std::string name_of(const std::vector<int>& ranks);

@@ -23,7 +23,7 @@ Invitation Invitation::parse(const std::string& text) {
   try {
     const auto [host, port] = parse_host_port("the invitation", rest);
     if (port && rest.find_first_of("@ /") == std::string::npos) return {host, *port, secret};
-  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it may quote most of a secret
+  } catch (const RuntimeError&) {  // NOLINT(bugprone-empty-catch): it may quote most of a secret
   }
   fail(
       "the invitation must be SECRET@HOST:PORT, as the first machine has printed it, or a file that contains "

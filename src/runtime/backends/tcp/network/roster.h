@@ -18,7 +18,7 @@ struct Invitation {
   int port = default_gateway_port;
   std::string secret = {};  // 64 hexadecimal digits
 
-  // Parses "[SECRET@]HOST:PORT". Throws Error, which never quotes the text.
+  // Parses "[SECRET@]HOST:PORT". Throws RuntimeError, which never quotes the text.
   static Invitation parse(const std::string& text);
   [[nodiscard]] std::string address() const;
   [[nodiscard]] std::string text() const { return secret.empty() ? address() : secret + "@" + address(); }
@@ -52,7 +52,7 @@ struct JobOptions {
   // Returns each flag that applies to the whole job, with its values. A switch that is on has one empty
   // value.
   [[nodiscard]] std::map<std::string, std::vector<std::string>> flags() const;
-  // Throws Error if a flag that this machine `has` contradicts the first machine's.
+  // Throws RuntimeError if a flag that this machine `has` contradicts the first machine's.
   void check_agreement(const JobOptions& first,
                        const std::function<bool(const std::string& flag)>& has) const;
 };
@@ -92,7 +92,7 @@ struct Roster {
   [[nodiscard]] int count_machines(const std::vector<int>& ranks) const;
   // Returns the most restarts that any machine has had.
   [[nodiscard]] int restarts() const;
-  // Throws Error unless the machines' positions and the sites fit together.
+  // Throws RuntimeError unless the machines' positions and the sites fit together.
   void check() const;
 
   auto fields() { return std::tie(key, options, machines, own, is_running); }

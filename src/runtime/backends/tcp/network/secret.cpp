@@ -68,7 +68,7 @@ void create_once(const std::string& path) {
   if (!written) fail("cannot write {}: {}", temporary, std::strerror(errno));
 }
 
-// Reads a file that is private to this user. Otherwise throws an Error that starts with `label`.
+// Reads a file that is private to this user. Otherwise throws a RuntimeError that starts with `label`.
 std::string read_private_file(const std::string& label, const std::string& path) {
   const int descriptor = open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK);
   if (descriptor < 0) fail("{}: cannot open '{}': {}", label, path, std::strerror(errno));

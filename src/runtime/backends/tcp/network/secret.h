@@ -14,11 +14,11 @@ struct Secret {
 };
 
 // Reads 64 hexadecimal digits from TACIT_SECRET, or else from the file named by TACIT_SECRET_FILE. Throws
-// Error if the value is malformed or the file is accessible to other users.
+// RuntimeError if the value is malformed or the file is accessible to other users.
 Secret find_secret(const Environment& environment);
 
 // Like find_secret(), but falls back to a secret shared by this user's processes on this machine. Throws
-// Error if its directory is not private to the user.
+// RuntimeError if its directory is not private to the user.
 Secret secret_or_local(const Environment& environment);
 
 // Instructions for error messages.

@@ -9,8 +9,10 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <cstdlib>
+#include <limits>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -110,12 +112,15 @@ void configure_socket(int socket) {
   if (may_tune(socket)) tune_low_latency_path(socket);
 }
 
-void limit_retransmissions(int socket) {
-  set(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, 130'000);
+void limit_retransmissions(int socket, double max_outage_s) {
+  constexpr double max_ms = std::numeric_limits<int>::max();
+  set(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, static_cast<int>(std::min(1e3 * max_outage_s, max_ms)));
 }
 
-void configure_gateway_socket(int socket) {
-  constexpr int interval_s = 10, probes = 12;
+void configure_gateway_socket(int socket, double max_outage_s) {
+  constexpr int interval_s = 10;
+  constexpr double max_probes = 127;  // the kernel's limit
+  const auto probes = static_cast<int>(std::min(std::ceil(max_outage_s / interval_s) - 1, max_probes));
   set(socket, IPPROTO_TCP, TCP_KEEPIDLE, interval_s);
   set(socket, IPPROTO_TCP, TCP_KEEPINTVL, interval_s);
   set(socket, IPPROTO_TCP, TCP_KEEPCNT, probes);

@@ -22,13 +22,14 @@ void close_in_children(int socket);
 // 0.
 void configure_socket(int socket);
 
-// Further configures a connection between two gateways. Keepalives close it after two minutes without an
-// answer. BBR replaces CUBIC if the kernel permits it, so that a large transfer builds no queue for small
-// messages.
-void configure_gateway_socket(int socket);
+// Further configures a connection between two gateways. Keepalives close it after `max_outage_s`
+// without an answer, or after 21 minutes if that is shorter. BBR replaces CUBIC if the kernel permits it, so
+// that a large transfer builds no queue for small messages.
+void configure_gateway_socket(int socket, double max_outage_s);
 
-// Also closes the connection if sent data stays unacknowledged for as long. Its peer must always read.
-void limit_retransmissions(int socket);
+// Closes a connection once its data or its keepalives have stayed unacknowledged for `max_outage_s`. Its peer
+// must always read. Without this call, Linux retransmits data for about 15 minutes.
+void limit_retransmissions(int socket, double max_outage_s);
 
 // See Stream::unacknowledged_s().
 double unacknowledged_s(int socket);

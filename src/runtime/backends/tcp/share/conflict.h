@@ -7,7 +7,7 @@
 namespace tacit::tcp {
 
 // Compares this machine's files and mirror with an offer of the first machine. Changes nothing. All arguments
-// must outlive the object. All functions throw Error.
+// must outlive the object. All functions throw RuntimeError.
 class ConflictFinder {
  public:
   ConflictFinder(const ShareSettings& settings, const Mirror& mirror, const Offer& offer,

@@ -1,4 +1,4 @@
-// Reads and writes the files of a mirror. All functions throw Error.
+// Reads and writes the files of a mirror. All functions throw RuntimeError.
 #pragma once
 
 #include <cstdint>

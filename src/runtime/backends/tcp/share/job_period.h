@@ -11,7 +11,7 @@ namespace tacit::tcp {
 // clock. That time therefore follows the script's last write, even if all processes are killed.
 class JobPeriod {
  public:
-  // Throws Error.
+  // Throws RuntimeError.
   explicit JobPeriod(const std::filesystem::path& mirror);
 
   // Records that the script has exited by now.

@@ -70,7 +70,8 @@ std::set<std::string> contents_of(const Manifest& files);
 // disk.
 void reuse_digests(Manifest& files, const Manifest& known);
 
-// Throws Error if a peer's manifest is not sorted, or has a malformed digest or a name that leaves its root.
+// Throws RuntimeError if a peer's manifest is not sorted, or has a malformed digest or a name that leaves its
+// root.
 void validate(const Manifest& files, const Roots& roots);
 
 // Returns a digest of the manifest itself.

@@ -74,7 +74,7 @@ std::optional<Record> read_record(const fs::path& path) {
   if (!bytes) fail<ErrorKind::io>("cannot read {}: {}", path.string(), std::strerror(errno));
   try {
     return unpack<Record>(*bytes);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     fail<ErrorKind::io>("{} is damaged; move the directory {} away", path.string(),
                         path.parent_path().string());
   }
@@ -156,6 +156,16 @@ void Mirror::record_choice() {
 
 bool Mirror::take_choice() {
   return fs::remove(directory_ / "chosen");
+}
+
+void Mirror::record_finish(const ShareSettings& settings) {
+  File file(settings.mirror / "finishing", O_WRONLY | O_CREAT | O_TRUNC);
+  file.write(pack(without_logs(scan(settings.roots))));
+  file.replace(settings.mirror / "finished");
+}
+
+bool Mirror::has_finished_with(const Manifest& files) const {
+  return read_record<Manifest>(directory_ / "finished") == without_logs(files);
 }
 
 void Mirror::collect(const Manifest& kept) {

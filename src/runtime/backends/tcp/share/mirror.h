@@ -44,8 +44,8 @@ struct OtherCheckpoint {
 // checkpoint. An object gets its name only once it is complete, and a record only once all its objects are.
 // A mirror reads the shared paths, but never changes them.
 //
-// An instance locks the directory, which several machines may share. All functions throw Error, which never
-// damages the latest checkpoint.
+// An instance locks the directory, which several machines may share. All functions throw RuntimeError, which
+// never damages the latest checkpoint.
 class Mirror {
  public:
   enum class Version : unsigned char { latest, previous };
@@ -73,6 +73,10 @@ class Mirror {
   void record_choice();
   // Returns whether there is such a record, and deletes it.
   bool take_choice();
+  // Records the state in which a job that has finished leaves the shared paths. Does not lock the mirror.
+  static void record_finish(const ShareSettings& settings);
+  // Returns whether `files`, from scan(), are still in that state, and so contain no interrupted save.
+  [[nodiscard]] bool has_finished_with(const Manifest& files) const;
 
   // Deletes the objects that belong neither to a checkpoint nor to `kept`.
   void collect(const Manifest& kept);

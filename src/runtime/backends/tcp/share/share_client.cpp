@@ -47,7 +47,7 @@ void ShareClient::run(const std::stop_token& stop) {
       }
       return;
     } catch (const std::exception& error) {
-      const auto* const known = dynamic_cast<const Error*>(&error);
+      const auto* const known = dynamic_cast<const RuntimeError*>(&error);
       const bool is_transient =
           stop.stop_requested() || (known != nullptr && known->kind() == ErrorKind::peer_lost);
       pause_s = is_transient ? reconnect_s : retry_s;

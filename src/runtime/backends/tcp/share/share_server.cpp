@@ -25,7 +25,7 @@ void ShareServer::serve(std::uint64_t machine, int socket) {
     try {
       answer(client, ShareConnection(socket, stop), stop);
     } catch (const std::exception& error) {
-      const auto* const known = dynamic_cast<const Error*>(&error);
+      const auto* const known = dynamic_cast<const RuntimeError*>(&error);
       if (known != nullptr && known->kind() == ErrorKind::io)
         callbacks_.notify(fmt::format("--share: {}", error.what()));
     }
@@ -40,6 +40,14 @@ bool ShareServer::on_step(std::uint64_t min_save_bytes) {
   min_save_bytes_ = std::max<std::uint64_t>(min_save_bytes, 1);
   ++steps_;
   return has_just_saved_.exchange(false);
+}
+
+void ShareServer::on_finished() {
+  try {
+    Mirror::record_finish(settings_);
+  } catch (const std::exception& error) {
+    callbacks_.notify(fmt::format("--share: {}", error.what()));
+  }
 }
 
 bool ShareServer::is_prepared(std::uint64_t machine) const {
@@ -138,7 +146,7 @@ void ShareServer::take_snapshot(const Manifest& complete, const std::stop_token&
   }
   try {
     import_files(mirror, files);
-  } catch (const Error&) {
+  } catch (const RuntimeError&) {
     mirror.collect(offered_files());
     if (is_unchanged(complete)) throw;
     return;
@@ -230,6 +238,7 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   period_.emplace(settings_.mirror);
 
   Manifest files = scan(settings_.roots);
+  const bool may_be_torn = !mirror.has_finished_with(files);
   for (std::uint32_t root = 0; root < settings_.roots.size(); ++root) {
     if (std::ranges::count(files, root, &ManifestEntry::root) > 0) continue;
     callbacks_.notify(
@@ -258,7 +267,7 @@ std::shared_ptr<const Offer> ShareServer::list_current_files(const std::stop_tok
   std::erase_if(unverified_,
                 [&](const ManifestEntry& file) { return !file.is_file() || verified.contains(file.digest); });
   const bool is_restart = latest_ != nullptr;
-  if (!unverified_.empty() && (is_restart || size_of(unverified_) >= save.min_bytes)) {
+  if (may_be_torn && !unverified_.empty() && (is_restart || size_of(unverified_) >= save.min_bytes)) {
     callbacks_.notify(fmt::format(
         "the shared files have changed since the complete checkpoint of {}. If the script cannot resume from "
         "them, stop the job, and run this on each machine:\n  {}",

@@ -22,6 +22,8 @@ class ShareServer {
   // Notes that rank 0 is in a step, and that a save changes at least this many bytes. Returns true once after
   // each save, unless the files have changed again.
   bool on_step(std::uint64_t min_save_bytes);
+  // Notes that the script has finished, so that its last save is complete, although no step has followed it.
+  void on_finished();
   // Returns whether a machine has mirrored a checkpoint, or has connected before there was one.
   [[nodiscard]] bool is_prepared(std::uint64_t machine) const;
   // Returns whether a machine is downloading.

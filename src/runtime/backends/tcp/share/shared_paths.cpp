@@ -104,7 +104,7 @@ std::optional<fs::path> find_link(const ManifestEntry& entry, const Roots& roots
   return std::nullopt;
 }
 
-// Throws Error if writing the entry would need more than to vacate its path.
+// Throws RuntimeError if writing the entry would need more than to vacate its path.
 void check_place(const ManifestEntry& entry, const Roots& roots) {
   if (const auto link = find_link(entry, roots))
     fail("{} is a link, and its files differ from the first machine's; move it away", link->string());

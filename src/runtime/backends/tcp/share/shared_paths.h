@@ -9,7 +9,7 @@ namespace tacit::tcp {
 // The only code that writes to the shared paths. It follows one rule: *tacit never deletes or overwrites a
 // file that it did not write.* No rename here can replace a file, and only `vacate` deletes one.
 //
-// Use an instance for one change. All functions throw Error or std::filesystem::filesystem_error.
+// Use an instance for one change. All functions throw RuntimeError or std::filesystem::filesystem_error.
 class SharedPaths {
  public:
   // Gives files their objects in the mirror.

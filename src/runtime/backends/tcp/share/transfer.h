@@ -32,7 +32,7 @@ struct Offer {
   auto fields() { return std::tie(files, save, age_s, is_chosen, keep_command, error); }
 };
 
-// A blocking connection. If it fails, or a stop is requested, all functions throw Error with the kind
+// A blocking connection. If it fails, or a stop is requested, all functions throw RuntimeError with the kind
 // `peer_lost`.
 class ShareConnection {
  public:

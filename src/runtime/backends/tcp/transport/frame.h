@@ -46,7 +46,7 @@ static_assert(sizeof(Frame) == header_bytes && offsetof(Frame, header_checksum) 
 
 // Serializes the header, including its checksum.
 void write_frame(Frame frame, std::span<std::byte, header_bytes> to);
-// Parses a header. Throws Error if it is invalid.
+// Parses a header. Throws RuntimeError if it is invalid.
 Frame read_frame(std::span<const std::byte, header_bytes> from);
 
 // Returns, for example, "gossip at step 17" or "average at step 3 (all-gather)".
@@ -111,8 +111,8 @@ class ReceiveQueue {
 
   // Posts a receive. Within a channel and phase, messages must arrive in the order of posting.
   void expect(const ReceiveOp& op);
-  // Returns the frame's destination, or nullopt if its receive has not been posted yet. Throws Error if the
-  // frame is out of order, a duplicate or of the wrong size.
+  // Returns the frame's destination, or nullopt if its receive has not been posted yet. Throws RuntimeError
+  // if the frame is out of order, a duplicate or of the wrong size.
   std::optional<Destination> match(const Frame& frame);
   // Records that the frame has been stored and its checksum verified.
   void complete(const Frame& frame);
@@ -150,7 +150,7 @@ class ReceiveQueue {
 class FrameSink {
  public:
   virtual ~FrameSink() = default;
-  // Returns the frame's destination, or nullopt if the frame must wait. Throws Error if it is invalid.
+  // Returns the frame's destination, or nullopt if the frame must wait. Throws RuntimeError if it is invalid.
   virtual std::optional<Destination> match(const Frame& frame) = 0;
   virtual void complete(const Frame& frame) = 0;
 };
@@ -165,7 +165,7 @@ class FrameReader {
   // filled() reports how many bytes were read into it.
   std::span<std::byte> next();
   void filled(std::size_t bytes);
-  // Processes all buffered bytes. Throws Error if a frame is corrupted or unexpected.
+  // Processes all buffered bytes. Throws RuntimeError if a frame is corrupted or unexpected.
   ReaderNeeds advance(FrameSink& sink);
   // Returns the frame that is being read or is waiting for its receive.
   [[nodiscard]] const Frame& frame() const { return frame_; }

@@ -228,7 +228,7 @@ void TcpTransport::Connection::parse(Lock& lock) {
     lock.unlock();
     try {
       needs = reader_.advance(*this);
-    } catch (const Error& error) {
+    } catch (const RuntimeError& error) {
       needs = ReaderNeeds::nothing;
       transport_.report_failure(peer_, fmt::format("it sent {}", error.what()));
     }

@@ -87,8 +87,7 @@ class DiskComparison:
         for machine, (exists_there, listings, written_there) in self._receive().items():
             other_machine = self._network.machine_name(machine)
             unequal = [path for path in exists if exists_there.get(path) == (not exists[path])]
-            sizes = written | written_there
-            unequal += sorted(written.keys() ^ written_there.keys(), key=lambda path: -sizes[path])
+            unequal += sorted(set(written) ^ set(written_there))
             if unequal:
                 path = unequal[0]
                 is_here = exists.get(path, path in written)
@@ -110,20 +109,19 @@ class DiskComparison:
         for channel in self._channels.values():
             channel.socket.close()
 
-    def _written_beside(self, exists: dict[str, bool]) -> dict[str, int]:
-        """Return the sizes of the weight files that this job has written beside missing files.
+    def _written_beside(self, exists: dict[str, bool]) -> list[str]:
+        """Return the weight files that this job has written beside missing files.
 
         A loader that does not find its file may try another name, and then report only that name.
         """
-        sizes = {}
+        written = []
         for directory in {os.path.dirname(path) for path in exists if not exists[path]} - {""}:
             with contextlib.suppress(OSError):
                 for name in self._list_directory(directory):
                     path = os.path.join(directory, name)
-                    status = os.stat(path)
-                    if path.endswith(_WEIGHT_SUFFIXES) and status.st_mtime >= self._start_s:
-                        sizes[path] = status.st_size
-        return sizes
+                    if path.endswith(_WEIGHT_SUFFIXES) and os.path.getmtime(path) >= self._start_s:
+                        written.append(path)
+        return written
 
     def _note_listing(self, directory: str) -> None:
         if directory.startswith(self._ignored) or directory == tempfile.tempdir:

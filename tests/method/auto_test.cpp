@@ -7,6 +7,7 @@
 #include <numeric>
 
 #include "algorithms/schedule/round_planner.h"
+#include "base/memory_archive.h"
 #include "files/json.h"
 #include "files/state_file.h"
 #include "harness.h"
@@ -295,17 +296,15 @@ TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
 }
 
 TEST(Auto, SendsLargeMessagesOnceANodeIsAlone) {
-  const TempDirectory directory;
-  RunCase four = run_of(link_of(300), 45), alone = run_of(link_of(300), 60);
-  four.output_dir = alone.resume = directory.path().string();
-  four.save_every = 40;
-  alone.backend = "sim(nodes=1, step_ms=20)";
-  const auto bits_per_step = [](const RunCase& test_case) {
-    const PeriodChange plan = run_logged(test_case).plans.at(0);
-    return plan.bits / static_cast<double>(plan.to);
-  };
-  EXPECT_LT(bits_per_step(four), 0.1);
-  EXPECT_EQ(bits_per_step(alone), 0.5);
+  const MethodConfig method = make_method(load_recipe("auto"));
+  RoundSchedule together(method, {.nodes = 2}), alone(method, {.nodes = 1});
+  together.on_probe(0, {.elements = 1e8, .s_per_byte = 1e-7, .step_s = 1, .overlaps = true});
+  MemoryArchive archive;
+  together.serialize(archive);
+  archive.start_loading();
+  alone.serialize(archive);
+  EXPECT_LT(together.at(0).message.bits, schedule::useful_bits(together.period()) / 2);
+  EXPECT_EQ(alone.at(0).message.bits, schedule::useful_bits(alone.period()));
 }
 
 TEST(Auto, StartsWithSmallMessagesBecauseTheFirstStepMayBeSlow) {

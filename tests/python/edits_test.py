@@ -20,7 +20,7 @@ import launch
 from contract_test import ThirdPartySgd, checksum_of, validate
 from tacit.torch._intercept._training import Training
 from tacit.torch._job._settings import MachineSettings
-from training import Weights, loss_of, make_model, rank, take_step, train
+from training import Weights, loss_of, make_model, make_optimizer, rank, take_step, train, values_of
 from training_test import adam, optimizer_syncs, wide_model
 
 CASES = int(os.environ.get("TACIT_TEST_SCRIPTS", 100))
@@ -235,6 +235,33 @@ def test_a_rollback_drops_the_updates_of_any_spike(uses_load):
     ranks = launch.attempt(roll_back_after_spikes, flags=fixed_plan(), uses_load=uses_load)
     for before, *after in launch.results_of(ranks):
         assert max(after) < 1.05 * before
+
+
+def swap_on_one_rank(ways):
+    """Swap other weights in and out, each time with a load or with a copy to `data`."""
+    model = DistributedDataParallel(make_model())
+    optimizer = make_optimizer(model)
+    other = copy.deepcopy(model.module.state_dict())
+    for step in range(24):
+        train(model, optimizer, [step])
+        states = other, copy.deepcopy(model.module.state_dict())
+        for way, state in zip(ways if step % 3 == 1 and rank() == 0 else (), states):
+            if way == "load":
+                model.module.load_state_dict(state)
+            else:
+                for name, parameter in model.module.named_parameters():
+                    parameter.data.copy_(state[name])
+    return values_of(model)
+
+
+@pytest.mark.parametrize("method", ["auto", "local(period=8)"])
+def test_a_swap_may_mix_a_load_and_a_copy(method):
+    flags = launch.sparse() if method == "auto" else {"method": method}
+    expected, *results = (
+        launch.results_of(launch.attempt(swap_on_one_rank, flags=flags, ways=ways))
+        for ways in ([], ["copy", "load"], ["load", "copy"])
+    )
+    assert results == [expected, expected]
 
 
 def load_one_tensor():

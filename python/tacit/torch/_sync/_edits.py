@@ -404,9 +404,10 @@ class EditTracker:
             return
         state = self._state
         with self._state.access(follows_parameters=True):
-            if self.edit_state == EditState.SHARED:
+            if self.edit_state == EditState.SHARED and not self._loads.has_unpaired_load:
                 # An odd number of in-place operations suggests a clamp or mask. An even number may
-                # be a swap that the script has undone.
+                # be a swap that the script has undone. A single load may be one half of a swap
+                # whose other half bypasses the counters, so it leaves the suspects as they are.
                 pairs = enumerate(zip(self._versions, self._read_versions()))
                 self._limits.suspected = {tensor for tensor, (old, new) in pairs if (new - old) % 2}
             if self.edit_state != EditState.OWN:

@@ -51,6 +51,11 @@ class LoadTracker:
         self._has_reloaded = False
         self._change: _LoadedChange | None = None
 
+    @property
+    def has_unpaired_load(self) -> bool:
+        """Whether a load since the last step has changed the weights, and no load has undone it."""
+        return self._change is not None
+
     def before_load(self) -> None:
         self._before_load = self._sampler.summary(), self._sampler.weights()
 
@@ -106,11 +111,13 @@ class LoadTracker:
         """
         if self._change is None:
             return self._has_reloaded
-        return (
-            self._has_reloaded
-            or _distance(self._sampler.weights(), self._trained) != 0
-            or _distance(self._sampler.summary(), self._change.before) != 0
-        )
+        sample = self._sampler.weights()
+        if self._has_reloaded or _distance(sample, self._trained) != 0:
+            return True
+        # The loads have either restored the trained weights, or changed only tensors that the
+        # sample leaves out.
+        is_partial = _distance(sample, self._change.sample_before) == 0
+        return is_partial and _distance(self._sampler.summary(), self._change.before) != 0
 
     def final_samples(self) -> list[torch.Tensor]:
         """Return samples of the initial, the last trained and the final weights.

@@ -1,5 +1,8 @@
 """Tests that `auto` restores the length of updates if the optimizer normalizes gradients."""
 
+import random
+import types
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -46,6 +49,11 @@ class Clipping(Momentum):
         return gradient / gradient.norm().clamp(min=1)
 
 
+class SgdWithEps(Momentum):
+    def __init__(self, parameters, **options):
+        super().__init__([group | {"eps": 1e-8} for group in parameters], **options)
+
+
 class NeedsClosure(Momentum):
     def step(self, closure):
         closure()
@@ -65,6 +73,10 @@ def create_replica(kind, **options):
         (Lars, True),
         (SignDescent, True),
         (torch.optim.Adam, True),
+        (torch.optim.RMSprop, True),
+        (torch.optim.Adadelta, True),
+        (torch.optim.Adafactor, True),
+        (SgdWithEps, False),
         (torch.optim.SGD, False),
         (torch.optim.ASGD, False),
         (Momentum, False),
@@ -77,6 +89,30 @@ def test_an_optimizer_is_adaptive_if_it_normalizes_gradients(kind, expected, wei
     assert is_adaptive(replica) == expected
     assert not replica.optimizer.state
     assert {group["lr"] for group in replica.optimizer.param_groups} == {0}
+
+
+class LarsWithHelper(Lars):
+    def step(self):
+        self.helper.steps += 1
+        torch.rand(1, generator=self.helper.generator)
+        random.random()
+        for weights in filter(torch.is_tensor, self.helper.weights):
+            weights.data.zero_()
+        super().step()
+
+
+def test_the_probe_leaves_an_optimizers_helpers_alone():
+    replica = create_replica(LarsWithHelper, lr=0.1)
+    weights = list(replica.parameters.values())
+    helper = types.SimpleNamespace(steps=0, generator=torch.Generator(), weights=weights)
+    replica.optimizer.helper = helper
+
+    def state():
+        return helper.steps, helper.generator.get_state().tolist(), random.getstate()
+
+    before = state()
+    assert is_adaptive(replica)
+    assert state() == before and all(tensor.all() for tensor in weights)
 
 
 def test_the_decay_of_lars_is_part_of_its_gradient():

@@ -2,10 +2,17 @@
 
 import collections
 import contextlib
+import enum
+import functools
 import importlib
 import inspect
+import logging
 import math
+import random
+import sys
+import types
 from collections.abc import Iterator
+from copy import copy as shallow_copy
 from typing import Any
 from unittest import mock
 
@@ -24,6 +31,8 @@ _PROBE_STEPS = 12  # more than the usual period of slow weights
 _PROBE_LR = 0.1
 _SMALL_GRADIENT = 2**-12  # per element, below the usual thresholds of clipping
 _GRADIENT_RATIO = 16
+_LINEAR_GROWTH = 0.95 * _GRADIENT_RATIO
+_MAX_DEPTH = 3  # of nested helper objects
 _MIN_ALIGNMENT = 0.3  # of an update with its gradient, as a cosine
 _SMALL_DECAY = 1e-6  # not zero, because some versions of LARS then act as SGD
 DECAY_OPTIONS = "weight_decay", "wd"
@@ -32,28 +41,35 @@ DECAY_OPTIONS = "weight_decay", "wd"
 def is_adaptive(replica: ModelReplica) -> bool:
     """Return whether the length of an update hardly depends on that of the gradient, as with LARS.
 
-    The group of the largest tensor decides, because such optimizers often exempt biases. Returns
-    False if a copy of the optimizer cannot step. The optimizer's step may be collective.
+    The group of the largest tensor decides, because such optimizers often exempt biases. If a copy
+    of the optimizer cannot step, its options decide. The optimizer's step may be collective.
     """
-    if replica.has_moments:
+    if replica.is_adam_or_muon:
         return True
     optimizer = stateful_optimizer(replica.optimizer)
     if type(optimizer) is torch.optim.SGD:
         return False
     pairs = ((group, p) for group in optimizer.param_groups for p in group["params"])
     group, largest = max(pairs, key=lambda pair: pair[1].numel())
+    if replica.has_moments:  # but some variants of SGD have an `eps` too
+        return not _growth(optimizer, group, largest) > _LINEAR_GROWTH
     return normalizes_gradient(optimizer, group, largest)
 
 
 def normalizes_gradient(optimizer: Optimizer, group: dict[str, Any], like: torch.Tensor) -> bool:
     """Return whether an optimizer normalizes the gradient of a tensor like one in its group."""
+    return _growth(optimizer, group, like) < math.sqrt(_GRADIENT_RATIO)
+
+
+def _growth(optimizer: Optimizer, group: dict[str, Any], like: torch.Tensor) -> float:
+    """Return the factor by which a larger gradient lengthens an update, or NaN if it is unknown."""
     with contextlib.suppress(Exception):  # from a third party's step
         short, long = (
             _update_length(optimizer, group, like, _SMALL_GRADIENT * factor)
             for factor in (1, _GRADIENT_RATIO)
         )
-        return long < math.sqrt(_GRADIENT_RATIO) * short
-    return False
+        return long / short
+    return math.nan
 
 
 def _update_length(
@@ -154,13 +170,29 @@ def empty_copy(optimizer: Optimizer) -> Optimizer:
     return copy
 
 
-def isolated(value: object) -> object:
-    """Return a value that a copy of an optimizer may change, or None."""
+def isolated(value: object, depth: int = _MAX_DEPTH) -> object:
+    """Return a value that a copy of an optimizer may change, or None.
+
+    A helper object, such as a schedule with a counter, is copied with its attributes.
+    """
     if isinstance(value, torch.Tensor):
         is_option = value.numel() <= _MAX_COPIED_SIZE and not value.requires_grad
         return value.clone() if is_option else None
     leads_to_weights = isinstance(value, torch.nn.Module) or hasattr(value, "param_groups")
-    return None if leads_to_weights or inspect.ismethod(value) else value
+    if leads_to_weights or inspect.ismethod(value):
+        return None
+    if isinstance(value, type | enum.Enum | types.ModuleType | logging.Logger):
+        return value
+    try:
+        duplicate = shallow_copy(value)
+    except Exception:  # a handle, such as a file or a process group
+        return value
+    if duplicate is not value and hasattr(duplicate, "__dict__"):
+        if depth == 0:
+            return None
+        isolate = functools.partial(isolated, depth=depth - 1)
+        vars(duplicate).update(tree_map(isolate, vars(duplicate)))
+    return duplicate
 
 
 @contextlib.contextmanager
@@ -174,7 +206,17 @@ def unobserved(device: torch.device) -> Iterator[None]:
         mock.patch.object(hooks, "_global_optimizer_post_hooks", {}),
         torch.compiler.set_stance("force_eager"),
         torch.random.fork_rng(**generators or {"devices": [], "device_type": "cpu"}),
+        _restoring_other_generators(),
         torch.inference_mode(False),
         torch.autocast(device.type, enabled=False),
     ):
+        yield
+
+
+@contextlib.contextmanager
+def _restoring_other_generators() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        if numpy_random := sys.modules.get("numpy.random"):
+            stack.callback(numpy_random.set_state, numpy_random.get_state(legacy=False))
         yield

@@ -57,14 +57,19 @@ class ModelReplica:
         return max(1.0 if lr is None else float(lr) for lr in rates)
 
     @property
-    def has_moments(self) -> bool:
+    def is_adam_or_muon(self) -> bool:
         """Whether the optimizer normalizes gradients in the way of Adam or Muon.
 
         The optimizer's options reveal that even through a framework's wrapper.
         """
         return "Muon" in type(self.optimizer).__name__ or any(
-            group.keys() & {"betas", "eps", "ns_steps"} for group in self.optimizer.param_groups
+            group.keys() & {"betas", "ns_steps"} for group in self.optimizer.param_groups
         )
+
+    @property
+    def has_moments(self) -> bool:
+        """Whether the optimizer's options suggest that it normalizes gradients, as RMSprop's do."""
+        return self.is_adam_or_muon or any("eps" in group for group in self.optimizer.param_groups)
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Switch to the given optimizer, which has just taken a step, if it is a different one."""

@@ -618,7 +618,8 @@ class Training:
 
     def _needs_equal_weights(self, model: WrappedModel) -> bool:
         """Return whether the sites' weights must be equal in the model's forward pass."""
-        return bool(model.features) or self._has_following_weights(model)
+        has_batch_norm = self.monitor.has_batch_norm and self.checks.has_shared_model
+        return bool(model.features) or has_batch_norm or self._has_following_weights(model)
 
     def _has_following_weights(self, model: WrappedModel) -> bool:
         """Return whether frozen parameters would follow a site's own weights."""

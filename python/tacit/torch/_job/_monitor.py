@@ -53,7 +53,7 @@ class CallMonitor:
             data twice.
         features: The latest exchange of a floating-point matrix, which may hold activations.
         weights: The latest collective that may have distributed a rank's own weights.
-        has_batch_norm: Whether SyncBatchNorm has exchanged statistics in the first step.
+        has_batch_norm: Whether SyncBatchNorm has exchanged statistics between the sites.
         is_distributing: Whether an optimizer that divides the parameters is in its step.
     """
 
@@ -93,14 +93,14 @@ class CallMonitor:
     @contextlib.contextmanager
     def counting(self, operation: str, size: int) -> Iterator[None]:
         """Count and time the collective of `size` bytes that the block runs."""
-        if not self.step:
-            self.has_batch_norm = self.has_batch_norm or _is_in_batch_norm()
+        is_batch_norm = _is_in_batch_norm()
+        self.has_batch_norm |= is_batch_norm
         if not (self._warns and self.step):
             yield
             return
         self.calls += 1
         self.bytes += 2 * size if operation.startswith("all_reduce") else size
-        location = _BATCH_NORM if _is_in_batch_norm() else script_location()
+        location = _BATCH_NORM if is_batch_norm else script_location()
         streak = self._streaks.get(location)
         if streak and self.step == streak.first_step + _JUDGED_STEPS == streak.last_step + 1:
             self._judge(operation, location, streak)

@@ -83,6 +83,23 @@ def test_auto_keeps_the_weights_equal_only_if_sync_batch_norm_spans_the_sites(ha
     assert launch.results_of(outcomes) == 2 * [not has_flag]
 
 
+def unfreeze_batch_norm():
+    cpu_sync_batch_norm.install()
+    model = DistributedDataParallel(nn.SyncBatchNorm.convert_sync_batchnorm(make_model(norm=True)))
+    optimizer = make_optimizer(model)
+    results = []
+    for is_trained in (False, True):
+        model.module[1].train(is_trained)
+        train(model, optimizer, range(4))
+        results.append(Training.current._syncs[0].has_equal_weights)
+    return results
+
+
+def test_auto_keeps_the_weights_equal_once_sync_batch_norm_trains():
+    outcomes = launch.attempt(unfreeze_batch_norm, flags=launch.sparse())
+    assert launch.results_of(outcomes) == 2 * [[False, True]]
+
+
 def test_the_flag_refuses_a_group_that_divides_a_site():
     flags = {"site_batch_norm": True}
     for outcome in launch.attempt(train_with_batch_norm, (3, 1), flags, group_size=2)[2:]:
@@ -335,7 +352,9 @@ def test_a_trainer_needs_its_setting_for_separate_disks(tmp_path, body, has_sett
 
 @pytest.mark.full
 def test_a_file_that_no_machine_has_is_not_blamed_on_the_disks(tmp_path):
-    outputs = outputs_of(tmp_path, 'dist.init_process_group("gloo"); open("typo.txt")', code=1)
+    (tmp_path / "0/out").mkdir(parents=True)
+    (tmp_path / "0/out/last.pt").touch()
+    outputs = outputs_of(tmp_path, 'dist.init_process_group("gloo"); open("out/typo.txt")', code=1)
     assert "file system" not in "".join(outputs)
 
 

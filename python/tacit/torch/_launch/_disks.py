@@ -17,7 +17,6 @@ from .._job._network import JobNetwork
 _ANSWER_S = 3  # the time for the other machines to notice the failure
 _MAX_PATHS = 32  # in an error message
 _MAX_LISTINGS = 256
-_WEIGHT_SUFFIXES = ".safetensors", ".bin", ".pt", ".pth", ".ckpt"
 _REMEDIES = (
     "The machines do not share a file system, and --share copies files only before a start. Let "
     "each machine write its own copy, send the contents through torch.distributed, or turn that "
@@ -70,27 +69,26 @@ class DiskComparison:
         self._calls = collections.Counter[str]()
         self._ignored = sys.prefix, sys.base_prefix, "/proc", "/sys", "/dev"
         self._list_directory = os.listdir
-        self._start_s = time.time()
         for function in (os.listdir, os.scandir):
             setattr(os, function.__name__, _ObservedListing(function, self._note_listing))
 
     def explain(self, error: BaseException) -> str:
         """Return how the machines' files have caused the job's failure, or an empty string."""
         exists = {path: os.path.exists(path) for path in _paths_in(self._network.failure)}
-        written = self._written_beside(exists)
+        weights = self._weights_beside([path for path in exists if not exists[path]])
         for channel in self._channels.values():
-            channel.post([exists, self._listings, written])
+            channel.post([exists, self._listings, weights])
         is_mismatch = isinstance(error, MismatchError)
         if not (exists or is_mismatch):
             return ""
         this_machine = self._network.machine_name(self._network.machine)
-        for machine, (exists_there, listings, written_there) in self._receive().items():
+        for machine, (exists_there, listings, weights_there) in self._receive().items():
             other_machine = self._network.machine_name(machine)
             unequal = [path for path in exists if exists_there.get(path) == (not exists[path])]
-            unequal += sorted(set(written) ^ set(written_there))
+            unequal += sorted(set(weights) ^ set(weights_there))
             if unequal:
                 path = unequal[0]
-                is_here = exists.get(path, path in written)
+                is_here = exists.get(path, path in weights)
                 has, lacks = (
                     (this_machine, other_machine) if is_here else (other_machine, this_machine)
                 )
@@ -109,19 +107,17 @@ class DiskComparison:
         for channel in self._channels.values():
             channel.socket.close()
 
-    def _written_beside(self, exists: dict[str, bool]) -> list[str]:
-        """Return the weight files that this job has written beside missing files.
+    def _weights_beside(self, missing: list[str]) -> list[str]:
+        """Return the weight files in the directories of missing weight files.
 
         A loader that does not find its file may try another name, and then report only that name.
         """
-        written = []
-        for directory in {os.path.dirname(path) for path in exists if not exists[path]} - {""}:
+        paths = []
+        for directory in {os.path.dirname(path) for path in missing if _has_weights(path)}:
             with contextlib.suppress(OSError):
-                for name in self._list_directory(directory):
-                    path = os.path.join(directory, name)
-                    if path.endswith(_WEIGHT_SUFFIXES) and os.path.getmtime(path) >= self._start_s:
-                        written.append(path)
-        return written
+                names = self._list_directory(directory or ".")
+                paths += [os.path.join(directory, name) for name in names if _has_weights(name)]
+        return paths
 
     def _note_listing(self, directory: str) -> None:
         if directory.startswith(self._ignored) or directory == tempfile.tempdir:
@@ -146,6 +142,10 @@ class DiskComparison:
             for machine, channel in self._channels.items()
             if channel.has_message
         }
+
+
+def _has_weights(path: str) -> bool:
+    return path.endswith((".safetensors", ".bin", ".pt", ".pth", ".ckpt"))
 
 
 def _paths_in(message: str) -> list[str]:

@@ -142,7 +142,7 @@ def taking_part(
                 raise
     except BaseException as error:
         if os.getpid() == pid:
-            if _would_recur(error):
+            if not network.restarts and _would_recur(error):
                 with contextlib.suppress(Error):
                     network.job.forbid_restart()
             is_own_failure = network.abort(error)
@@ -162,7 +162,7 @@ def taking_part(
 def _would_recur(error: BaseException) -> bool:
     """Return whether an error is a refusal of the script's setup, which a restart would repeat.
 
-    A refusal after the first steps may depend on chance, so the job restarts after that.
+    A refusal after the job's first steps may depend on chance, so the job restarts after that.
     """
     steps = Training.current.monitor.step if Training.current else 0
     return isinstance(error, ConfigError) and steps <= _SETUP_STEPS

@@ -341,10 +341,7 @@ class TlsGateway final : public Gateway, private AcceptPolicy, private Router::N
     if (share_server_) share_server_->on_finished();
   }
 
-  void forbid_restart() override {
-    state_.is_restart_forbidden = true;
-    send({LauncherMessage::Kind::no_restart});
-  }
+  void forbid_restart() override { send({LauncherMessage::Kind::no_restart}); }
 
   MachineStatus status(const std::optional<Progress>& progress) override {
     MachineStatus status;

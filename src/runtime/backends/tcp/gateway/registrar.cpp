@@ -101,7 +101,8 @@ bool Registrar::tolerates_failure_of(int index) const {
   return options_.min_ranks > 0 || (tolerates_failures_ && index > 0);
 }
 
-// If the job continues without the failing machine, the other machines may still restart later.
+// If the job may continue without the failing machine, it may also restart later, and then needs that
+// machine.
 void Registrar::forbid_restart(const Applicant& failing) {
   if (failing.index < 0 || tolerates_failure_of(failing.index)) return;
   for (Applicant& client : clients_) send(client, {LauncherMessage::Kind::no_restart});

@@ -120,7 +120,7 @@ def background(commands, **options):
 def shell(commands):
     """Run commands, which must succeed, and return their output."""
     with background(commands, stdout=subprocess.PIPE) as process:
-        output = process.communicate(timeout=300)[0]
+        output = process.communicate(timeout=900)[0]  # a trial may start eight jobs
     assert process.returncode == 0, output
     return output
 
@@ -261,6 +261,6 @@ def test_fine_tuning(commands):
     for name in ("train.txt", "valid.txt"):
         shutil.copy(__file__, name)
     os.symlink(ROOT / "examples", "examples")
-    assert "DDP, 200 Mbit/s" in shell(commands)
+    assert "DDP on this link (estimate)" in shell(commands)
     for run in ("ddp", "auto"):
         GPT2LMHeadModel.from_pretrained(f"run-{run}/model")

@@ -77,7 +77,7 @@ class Model(nn.Module):
         return sum((half * torch.randn_like(half)).sum() for half in halves)
 
 
-def measure_decay(name):
+def measure_decay(name, measured_steps=300):
     """Return the decay that the weights without gradients show, by tensor."""
     torch.manual_seed(dist.get_rank())
     module = Model()
@@ -102,7 +102,7 @@ def measure_decay(name):
         return total_lr, np.log(list(means))
 
     _, before = train(150)  # until the residuals have filled
-    total_lr, after = train(300)
+    total_lr, after = train(measured_steps)
     return dict(zip(DECAYS, (before - after) / total_lr))
 
 
@@ -123,9 +123,10 @@ def test_the_effective_decay_is_that_of_the_script(sites, name, plan):
 
 @pytest.mark.parametrize("sites", [2, pytest.param(8, marks=pytest.mark.full)])
 def test_the_effective_decay_of_the_default_method_is_that_of_the_script(sites):
-    first, *_ = launch.attempt(
-        measure_decay, [sites], {"mbit": 3, "ranks_per_site": 1}, name="adamw"
-    )
+    # The plan follows the machine's load, and each change of it shifts the residuals. In a longer
+    # run, those shifts are a smaller part of the measured decay.
+    flags = {"mbit": 3, "ranks_per_site": 1}
+    first, *_ = launch.attempt(measure_decay, [sites], flags, name="adamw", measured_steps=600)
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)
 
 

@@ -298,7 +298,7 @@ TEST(Auto, KeepsItsPlanWhileANodeIsAlone) {
 TEST(Auto, SendsLargeMessagesOnceANodeIsAlone) {
   const MethodConfig method = make_method(load_recipe("auto"));
   RoundSchedule together(method, {.nodes = 2}), alone(method, {.nodes = 1});
-  together.on_probe(0, {.elements = 1e8, .s_per_byte = 1e-7, .step_s = 1, .overlaps = true});
+  together.on_probe(0, {.elements = 1e8, .s_per_byte = 1e-6, .step_s = 1, .overlaps = true});
   MemoryArchive archive;
   together.serialize(archive);
   archive.start_loading();

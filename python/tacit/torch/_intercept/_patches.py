@@ -177,7 +177,7 @@ def _route_process_groups(training: Training) -> None:
             training.has_begun = True
             children.allow_process_groups()
             # A group that the script has destroyed has left its ranks' addresses in the store.
-            arguments["store"] = dist.PrefixStore(str(next(default_groups)), arguments["store"])
+            arguments["store"] = _c10d.PrefixStore(str(next(default_groups)), arguments["store"])
             if (arguments["group_rank"], arguments["group_size"]) != (network.rank, network.size):
                 raise ConfigError("init_process_group must use torchrun's RANK and WORLD_SIZE")
         requested = _c10d.BackendConfig(arguments["backend"])

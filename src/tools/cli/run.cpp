@@ -15,6 +15,7 @@
 #include "cli/signals.h"
 #include "files/json.h"
 #include "files/run_directory.h"
+#include "planner/network_benchmark.h"
 #include "planner/timing.h"
 #include "report/live.h"
 #include "report/report.h"
@@ -121,6 +122,30 @@ struct LoggingOptions {
   std::optional<long> resume_step;  // step at which a run in the same directory is resumed
   std::string serve;
 };
+
+// Returns the simulated cluster, or measures the real one in a few tens of milliseconds. All processes must
+// call this. Returns nullopt for a single node and on all but the primary process.
+std::optional<Cluster> probe_cluster(const Workload& workload) {
+  if (workload.nodes < 2) return std::nullopt;
+  if (workload.backend->simulated()) {
+    Args args(workload.backend_spec);
+    return Cluster{parse_sim_settings(args)};
+  }
+  const NetworkProfile profile = benchmark_network(*workload.backend, {.min_bytes = 1 << 12,
+                                                                       .max_bytes = 1 << 18,
+                                                                       .iterations = 3,
+                                                                       .seconds = 0.3,
+                                                                       .topologies = {"none"},
+                                                                       .edges = false});
+  // A slow network may leave too few sizes to fit a line.
+  if (!workload.is_primary() || profile.operations.front().sizes.size() < 2) return std::nullopt;
+  Cluster cluster;
+  cluster.backend.nodes = workload.backend->nodes();
+  cluster.backend.network = to_network_model(profile);
+  cluster.overlap_gradients =
+      workload.backend_spec.name == "tcp" && workload.task->reports_gradient_progress();
+  return cluster;
+}
 
 // Trains with logging. The primary process writes and prints, either from the first step or after it takes
 // over from a lost primary.

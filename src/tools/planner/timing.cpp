@@ -6,7 +6,6 @@
 #include <cmath>
 #include <utility>
 
-#include "planner/network_benchmark.h"
 #include "simulator/communication_plan.h"
 
 namespace tacit {
@@ -232,28 +231,6 @@ Timing simulate_timing(const MethodConfig& method, const Layout& layout, const C
 
 Cluster one_machine_of(Cluster cluster) {
   cluster.backend.nodes = std::min(cluster.backend.nodes, cluster.backend.network.nodes_per_host);
-  return cluster;
-}
-
-std::optional<Cluster> probe_cluster(const Workload& workload) {
-  if (workload.nodes < 2) return std::nullopt;
-  if (workload.backend->simulated()) {
-    Args args(workload.backend_spec);
-    return Cluster{parse_sim_settings(args)};
-  }
-  const NetworkProfile profile = benchmark_network(*workload.backend, {.min_bytes = 1 << 12,
-                                                                       .max_bytes = 1 << 18,
-                                                                       .iterations = 3,
-                                                                       .seconds = 0.3,
-                                                                       .topologies = {"none"},
-                                                                       .edges = false});
-  // A slow network may leave too few sizes to fit a line.
-  if (!workload.is_primary() || profile.operations.front().sizes.size() < 2) return std::nullopt;
-  Cluster cluster;
-  cluster.backend.nodes = workload.backend->nodes();
-  cluster.backend.network = to_network_model(profile);
-  cluster.overlap_gradients =
-      workload.backend_spec.name == "tcp" && workload.task->reports_gradient_progress();
   return cluster;
 }
 

@@ -27,10 +27,6 @@ Timing simulate_timing(const MethodConfig& method, const Layout& layout, const C
 // Returns the first host of a cluster, with the nodes that it has.
 Cluster one_machine_of(Cluster cluster);
 
-// Returns the simulated cluster, or measures the real one in a few tens of milliseconds. All processes must
-// call this. Returns nullopt for a single node and on all but the primary process.
-std::optional<Cluster> probe_cluster(const Workload& workload);
-
 // Measured and predicted seconds per step, averaged over nodes.
 struct TimeBreakdown {
   double step_s = 0, computed_s = 0, mixed_s = 0, waited_s = 0;

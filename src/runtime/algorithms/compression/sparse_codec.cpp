@@ -57,7 +57,7 @@ double gaussian_contraction(Format format) {
 
 }  // namespace
 
-Extent::Extent(Chunk range, std::span<const std::size_t> all_cuts) : range(range) {
+Extent::Extent(Chunk model_range, std::span<const std::size_t> all_cuts) : range(model_range) {
   const auto begin = std::ranges::upper_bound(all_cuts, range.offset);
   cuts = {begin, std::lower_bound(begin, all_cuts.end(), range.offset + range.size)};
 }

@@ -4,15 +4,16 @@
 
 #include <filesystem>
 #include <map>
-#include <mutex>
 #include <optional>
+
+#include "base/mutex.h"
 
 namespace tacit {
 namespace {
 
 struct AddedExtensions {
-  std::mutex mutex;
-  std::map<std::string, extension::Factory> by_name;
+  Mutex mutex;
+  std::map<std::string, extension::Factory> by_name TACIT_GUARDED_BY(mutex);
 };
 
 AddedExtensions& added_extensions() {
@@ -21,10 +22,10 @@ AddedExtensions& added_extensions() {
 }
 
 std::optional<extension::Factory> find_added(const std::string& name) {
-  auto& [mutex, by_name] = added_extensions();
-  const std::scoped_lock lock(mutex);
-  const auto found = by_name.find(name);
-  return found == by_name.end() ? std::nullopt : std::optional(found->second);
+  AddedExtensions& added = added_extensions();
+  const MutexLock lock(added.mutex);
+  const auto found = added.by_name.find(name);
+  return found == added.by_name.end() ? std::nullopt : std::optional(found->second);
 }
 
 void check_abi(const std::string& name, const extension::Factory& factory) {
@@ -47,9 +48,9 @@ bool has_extension(const ParsedSpec& spec) {
 
 void add_extension(const std::string& name, const extension::Factory& factory) {
   check_abi(name, factory);
-  auto& [mutex, by_name] = added_extensions();
-  const std::scoped_lock lock(mutex);
-  const extension::Factory& known = by_name.try_emplace(name, factory).first->second;
+  AddedExtensions& added = added_extensions();
+  const MutexLock lock(added.mutex);
+  const extension::Factory& known = added.by_name.try_emplace(name, factory).first->second;
   if (known.period_rule != factory.period_rule || known.topology != factory.topology ||
       known.codec != factory.codec)
     fail("another extension already has the name '{}'", name);

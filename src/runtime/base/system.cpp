@@ -5,8 +5,10 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <condition_variable>
 #include <fstream>
 #include <iterator>
+#include <mutex>
 
 #include "base/error.h"
 
@@ -38,6 +40,13 @@ std::string random_hex(std::size_t bytes) {
     digits += fmt::format("{:02x}", byte);
   }
   return digits;
+}
+
+bool sleep_unless_stopped(double seconds, const std::stop_token& stop) {
+  std::mutex mutex;
+  std::unique_lock lock(mutex);
+  std::condition_variable_any().wait_for(lock, stop, to_duration(seconds), [] { return false; });
+  return !stop.stop_requested();
 }
 
 }  // namespace tacit

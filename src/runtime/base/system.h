@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <filesystem>
 #include <optional>
+#include <stop_token>
 #include <string>
 
 namespace tacit {
@@ -34,5 +35,8 @@ constexpr std::chrono::nanoseconds to_duration(double seconds) {
 inline double monotonic_seconds() {
   return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
+
+// Sleeps, and returns false at once if a stop is requested.
+bool sleep_unless_stopped(double seconds, const std::stop_token& stop);
 
 }  // namespace tacit

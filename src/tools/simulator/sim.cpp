@@ -4,10 +4,10 @@
 #include <atomic>
 #include <ctime>
 #include <exception>
-#include <mutex>
 #include <thread>
 
 #include "base/error.h"
+#include "base/mutex.h"
 #include "simulator/mailboxes.h"
 
 namespace tacit {
@@ -64,10 +64,16 @@ class SimNetwork : public Mailboxes {
 
   // Called by the first member of each group.
   void add_all_reduce(const AllReduceOp& op) {
-    const std::lock_guard lock(mutex_);
-    all_reduces_.push_back(op);
+    const MutexLock lock(mutex_);
+    added_.push_back(op);
   }
-  [[nodiscard]] bool has_all_reduces() const { return !all_reduces_.empty(); }
+  // Takes over the all-reduces of the phase that has ended. Returns whether any are open.
+  bool collect_all_reduces() {
+    const MutexLock lock(mutex_);
+    all_reduces_.insert(all_reduces_.end(), added_.begin(), added_.end());
+    added_.clear();
+    return !all_reduces_.empty();
+  }
   void average_slices(int worker, int workers, Averager& averager) {
     for (const AllReduceOp& op : all_reduces_) {
       if (all_posted(op)) average(op, worker, workers, averager);
@@ -119,8 +125,9 @@ class SimNetwork : public Mailboxes {
 
   const NetworkModel& model_;
   std::vector<NodeClock> clocks_;
-  std::mutex mutex_;
-  std::vector<AllReduceOp> all_reduces_;
+  Mutex mutex_;
+  std::vector<AllReduceOp> added_ TACIT_GUARDED_BY(mutex_);  // in the current phase
+  std::vector<AllReduceOp> all_reduces_;                     // written only inside the barrier
   std::vector<double> sums_;
 };
 
@@ -273,7 +280,7 @@ class Simulation {
       barrier_.arrive_and_wait([this] {
         running_ = !network_.failed() && unfinished_.exchange(false);
         if (churn_.may_change()) churn_.end_phase();
-        averaging_ = running_ && network_.has_all_reduces();
+        averaging_ = running_ && network_.collect_all_reduces();
       });
       if (averaging_) {
         guarded([&] { network_.average_slices(worker, threads_, average); });

@@ -1,5 +1,6 @@
 // The threads backend: one thread per node, with shared memory and real time.
 #include <exception>
+#include <mutex>
 #include <optional>
 #include <system_error>
 #include <thread>
@@ -69,13 +70,10 @@ class ThreadsBackend final : public LocalBackend {
     Mailboxes mailboxes(nodes(), true);
     const double begin_s = monotonic_seconds();
     std::exception_ptr failure;
-    std::mutex mutex;
+    std::once_flag first_failure;
     // Keeps the first failure. mailboxes.fail() wakes the nodes that are waiting for the failed one.
     const auto on_failure = [&](int rank, const char* message) {
-      {
-        const std::lock_guard lock(mutex);
-        if (!failure) failure = std::current_exception();
-      }
+      std::call_once(first_failure, [&] { failure = std::current_exception(); });
       mailboxes.fail(std::make_exception_ptr(RuntimeError(fmt::format("node {} failed: {}", rank, message))));
     };
     // Destroyed only after all threads have ended, since peers may still read a failed node's buffers.

@@ -7,10 +7,10 @@
 #include <cmath>
 #include <cstring>
 #include <map>
-#include <mutex>
 #include <nlohmann/json.hpp>
 
 #include "algorithms/schedule/period_rule.h"
+#include "base/mutex.h"
 #include "base/system.h"
 
 namespace tacit::schedule {
@@ -51,7 +51,7 @@ class RuleServer {
 
   // Returns the answer. Throws RuntimeError if the rule has raised an exception.
   nlohmann::json call(const nlohmann::json& request) {
-    const std::scoped_lock lock(mutex_);
+    const MutexLock lock(mutex_);
     const std::string line = request.dump() + '\n';
     for (std::string_view rest = line; !rest.empty();)
       rest.remove_prefix(transferred(send(socket_, rest.data(), rest.size(), MSG_NOSIGNAL)));
@@ -72,8 +72,8 @@ class RuleServer {
   }
 
   const std::string name_;
-  std::mutex mutex_;
-  int socket_ = -1;
+  Mutex mutex_;
+  int socket_ TACIT_GUARDED_BY(mutex_) = -1;
 };
 
 // Reuses the process unless the file has changed, since its imports may be slow.
@@ -83,11 +83,11 @@ std::shared_ptr<RuleServer> server_for(const std::string& name) {
     pid_t owner = 0;  // a forked child must not share the socket
     std::shared_ptr<RuleServer> server;
   };
-  static std::mutex mutex;
+  static Mutex mutex;
   static std::map<std::filesystem::path, CachedServer> entries;
   const auto source = try_read_file(name);
   if (!source) fail("cannot read the period rule {}: {}", name, std::strerror(errno));
-  const std::scoped_lock lock(mutex);
+  const MutexLock lock(mutex);
   CachedServer& entry = entries[std::filesystem::absolute(name)];
   if (entry.source != *source || entry.owner != getpid())
     entry = {*source, getpid(), std::make_shared<RuleServer>(name)};

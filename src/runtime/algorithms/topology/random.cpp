@@ -1,9 +1,9 @@
 #include <algorithm>
-#include <mutex>
 
 #include "algorithms/topology/factories.h"
 #include "algorithms/topology/fixed.h"
 #include "base/key.h"
+#include "base/mutex.h"
 
 namespace tacit::topology {
 namespace {
@@ -105,7 +105,7 @@ class PushGraph final : public Graph {
         first_(nodes + 2) {}
 
   void at(long round, int node, Neighbors& out) const override {
-    const std::lock_guard lock(mutex_);
+    const MutexLock lock(mutex_);
     if (round_ != round) sample_round(round);
     const auto receivers = to_.begin() + static_cast<long>(node) * degree_;
     out.to.assign(receivers, receivers + degree_);
@@ -118,7 +118,7 @@ class PushGraph final : public Graph {
   Stochasticity stochasticity() const override { return Stochasticity::columns; }
 
  private:
-  void sample_round(long round) const {
+  void sample_round(long round) const TACIT_REQUIRES(mutex_) {
     const Key key = key_.at(round);
     for (int sender = 0; sender < nodes_; ++sender) sample_receivers(key.at(sender), sender);
     // Counting sort by receiver. The counts in `first_` are shifted by two and advance as senders are placed.
@@ -133,7 +133,7 @@ class PushGraph final : public Graph {
   }
 
   // Samples `degree` distinct other nodes uniformly (Floyd's algorithm).
-  void sample_receivers(Key key, int sender) const {
+  void sample_receivers(Key key, int sender) const TACIT_REQUIRES(mutex_) {
     const auto begin = to_.begin() + static_cast<long>(sender) * degree_;
     for (int k = 0; k < degree_; ++k) {
       const int last = nodes_ - 1 - degree_ + k;
@@ -148,11 +148,13 @@ class PushGraph final : public Graph {
   int nodes_, degree_;
   Key key_;
   float weight_;
-  mutable std::mutex mutex_;
+  mutable Mutex mutex_;
   // The edges of `round_`. The receivers of node j start at to_[j * degree_]; the senders to node i are
   // from_[first_[i]] up to from_[first_[i + 1]].
-  mutable long round_ = -1;
-  mutable std::vector<int> to_, from_, first_;
+  mutable long round_ TACIT_GUARDED_BY(mutex_) = -1;
+  mutable std::vector<int> to_ TACIT_GUARDED_BY(mutex_);
+  mutable std::vector<int> from_ TACIT_GUARDED_BY(mutex_);
+  mutable std::vector<int> first_ TACIT_GUARDED_BY(mutex_);
 };
 
 class Push final : public TopologyConfig {

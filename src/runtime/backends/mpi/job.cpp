@@ -34,7 +34,7 @@ MpiJob& MpiJob::instance(const std::vector<double>& hosts) {
 MpiJob::MpiJob(const std::vector<double>& hosts)
     : hosts_(hosts), processes_(hosts), status_table_(processes_), transport_(processes_, status_table_) {
   // MPI_Finalize deletes the attributes of MPI_COMM_SELF first.
-  const std::lock_guard lock(processes_.mpi_mutex);
+  const RecursiveLock lock(processes_.mpi_mutex);
   int key = MPI_KEYVAL_INVALID;
   check(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, on_finalize, &key, nullptr), "MPI_Comm_create_keyval");
   check(MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr), "MPI_Comm_set_attr");
@@ -76,13 +76,13 @@ void MpiJob::run_collective(const char* stage, const std::function<int(MPI_Reque
   MPI_Request request = MPI_REQUEST_NULL;
   int done = 0;
   const auto is_done = [&] {
-    const std::lock_guard lock(processes_.mpi_mutex);
+    const RecursiveLock lock(processes_.mpi_mutex);
     if (done == 0) check(MPI_Test(&request, &done, MPI_STATUS_IGNORE), stage);
     return done != 0;
   };
   try {
     {
-      const std::lock_guard lock(processes_.mpi_mutex);
+      const RecursiveLock lock(processes_.mpi_mutex);
       check(start(&request), stage);
     }
     if (transport_.wait_with_progress(is_done, timeout_s_)) return;

@@ -86,7 +86,7 @@ bool MpiTransport::wait_with_progress(const std::function<bool()>& done, double 
 template <class Body>
 void MpiTransport::run_guarded(const Body& body) {
   try {
-    body();
+    std::invoke(body);
   } catch (const std::exception& error) {
     status_table_.abort(fmt::format("{}: {}", processes_.name(), error.what()));
   }
@@ -97,9 +97,9 @@ void MpiTransport::run_guarded(const Body& body) {
 }
 
 void MpiTransport::poll() {
-  const std::unique_lock lock(processes_.mpi_mutex, std::try_to_lock);
-  if (!lock.owns_lock()) return;
-  run_guarded([this] {
+  RecursiveLock lock(processes_.mpi_mutex, std::defer_lock);
+  if (!lock.try_lock()) return;
+  run_guarded([this]() TACIT_REQUIRES(processes_.mpi_mutex) {
     send_heartbeat();
     receive_headers();
     finish_requests();
@@ -115,18 +115,18 @@ void MpiTransport::poll() {
 }
 
 void MpiTransport::attach(TransportObserver* observer) {
-  const std::lock_guard lock(processes_.mpi_mutex);
+  const RecursiveLock lock(processes_.mpi_mutex);
   observer_ = observer;
 }
 
 void MpiTransport::receive(const ReceiveOp& op) {
-  const std::lock_guard lock(processes_.mpi_mutex);
-  run_guarded([&] { posted_receives_.push_back({op, 0}); });
+  const RecursiveLock lock(processes_.mpi_mutex);
+  run_guarded([&]() TACIT_REQUIRES(processes_.mpi_mutex) { posted_receives_.push_back({op, 0}); });
 }
 
 void MpiTransport::send(const SendOp& op) {
-  const std::lock_guard lock(processes_.mpi_mutex);
-  run_guarded([&] {
+  const RecursiveLock lock(processes_.mpi_mutex);
+  run_guarded([&]() TACIT_REQUIRES(processes_.mpi_mutex) {
     std::size_t first = op.first;
     do {
       const std::size_t last = std::min(op.last, first + chunk_size());

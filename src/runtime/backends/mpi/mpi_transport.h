@@ -71,26 +71,27 @@ class MpiTransport final : public Transport {
   void run(const std::stop_token& stop);
   void poll();
   template <class Body>
-  void run_guarded(const Body& body);
-  [[nodiscard]] std::vector<std::byte> make_packet(const Header& header);
-  void post(Transfer transfer, std::span<std::byte> long_chunk = {});
-  void receive_headers();
-  void finish_requests();
-  bool match(Transfer& unmatched);
-  void notify(int peer, bool incoming, const Header& header);
-  void send_heartbeat();
+  void run_guarded(const Body& body) TACIT_REQUIRES(processes_.mpi_mutex);
+  [[nodiscard]] std::vector<std::byte> make_packet(const Header& header) TACIT_REQUIRES(processes_.mpi_mutex);
+  void post(Transfer transfer, std::span<std::byte> long_chunk = {}) TACIT_REQUIRES(processes_.mpi_mutex);
+  void receive_headers() TACIT_REQUIRES(processes_.mpi_mutex);
+  void finish_requests() TACIT_REQUIRES(processes_.mpi_mutex);
+  bool match(Transfer& unmatched) TACIT_REQUIRES(processes_.mpi_mutex);
+  void notify(int peer, bool incoming, const Header& header) TACIT_REQUIRES(processes_.mpi_mutex);
+  void send_heartbeat() TACIT_REQUIRES(processes_.mpi_mutex);
 
   const Processes& processes_;
   StatusTable& status_table_;
-  TransportObserver* observer_ = nullptr;
-  std::vector<MPI_Request> requests_;
-  std::vector<Transfer> transfers_;                   // parallel to `requests_`
-  std::vector<Transfer> unmatched_;                   // headers without a matching receive
-  std::vector<PostedReceive> posted_receives_;        // receives with outstanding headers
-  std::vector<std::vector<std::byte>> free_packets_;  // reusable packet buffers
-  int last_tag_ = 0;                                  // tag of the last long chunk
-  int hop_ = 1;                                       // offset of the last heartbeat's destination
-  double next_heartbeat_s_ = 0;
+  TransportObserver* observer_ TACIT_GUARDED_BY(processes_.mpi_mutex) = nullptr;
+  std::vector<MPI_Request> requests_ TACIT_GUARDED_BY(processes_.mpi_mutex);
+  std::vector<Transfer> transfers_ TACIT_GUARDED_BY(processes_.mpi_mutex);  // parallel to `requests_`
+  // Headers without a matching receive, and receives with outstanding headers.
+  std::vector<Transfer> unmatched_ TACIT_GUARDED_BY(processes_.mpi_mutex);
+  std::vector<PostedReceive> posted_receives_ TACIT_GUARDED_BY(processes_.mpi_mutex);
+  std::vector<std::vector<std::byte>> free_packets_ TACIT_GUARDED_BY(processes_.mpi_mutex);
+  int last_tag_ TACIT_GUARDED_BY(processes_.mpi_mutex) = 0;  // tag of the last long chunk
+  int hop_ TACIT_GUARDED_BY(processes_.mpi_mutex) = 1;       // offset of the last heartbeat's destination
+  double next_heartbeat_s_ TACIT_GUARDED_BY(processes_.mpi_mutex) = 0;
   std::atomic<double> bytes_transferred_{0};
   std::atomic<bool> busy_{false}, sends_heartbeats_{true};
   std::atomic<double> heartbeat_timeout_s_{10};

@@ -120,7 +120,7 @@ Processes::~Processes() {
 }
 
 Window::Window(const Processes& processes, std::size_t bytes) : processes_(processes), bytes_(bytes) {
-  const std::lock_guard lock(processes.mpi_mutex);
+  const RecursiveLock lock(processes.mpi_mutex);
   int ranks = 0;
   MPI_Comm_size(processes.host, &ranks);
   check_shared_memory(bytes * static_cast<std::size_t>(ranks));
@@ -146,7 +146,7 @@ Window::Window(const Processes& processes, std::size_t bytes) : processes_(proce
 }
 
 Window::~Window() {
-  const std::lock_guard lock(processes_.mpi_mutex);
+  const RecursiveLock lock(processes_.mpi_mutex);
   MPI_Win_free(&window_);
 }
 

@@ -3,12 +3,12 @@
 
 #include <mpi.h>
 
-#include <mutex>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "backends/status.h"
+#include "base/mutex.h"
 
 namespace tacit::mpi {
 
@@ -38,7 +38,7 @@ struct Processes {
   // ranks that can share memory.
   MPI_Comm all = MPI_COMM_NULL, shutdown = MPI_COMM_NULL, host = MPI_COMM_NULL;
   // Held around every MPI call, as MPI_THREAD_SERIALIZED requires.
-  mutable std::recursive_mutex mpi_mutex;
+  mutable RecursiveMutex mpi_mutex;
 
  private:
   void initialize();

@@ -24,7 +24,7 @@ StatusTable::StatusTable(const Processes& processes)
       silent_s_(ranks_.size()) {}
 
 void StatusTable::publish(const Status& status) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (local_.activity == ProcessActivity::ended) return;
   notify_status_observer(processes_.rank, status);
   const long heartbeat = local_.heartbeat;
@@ -38,16 +38,16 @@ void StatusTable::publish(const Status& status) {
 }
 
 void StatusTable::abort(const std::string& reason, ErrorKind kind) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!reason_.empty()) return;
   reason_ = reason;
   kind_ = kind;
 }
 
 void StatusTable::check(double heartbeat_timeout_s) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   if (!reason_.empty()) throw RuntimeError(reason_, kind_);
-  const double now_s = monotonic_seconds(), bytes = bytes_transferred();
+  const double now_s = monotonic_seconds(), bytes = sum_bytes();
   if (now_s - last_check_s_ < check_interval_s) return;
   const double passed_s = bytes == last_bytes_ ? std::min(now_s - last_check_s_, max_interval_s) : 0;
   last_check_s_ = now_s;
@@ -62,16 +62,20 @@ void StatusTable::check(double heartbeat_timeout_s) {
     const std::string self = processes_.name(), failed_rank = processes_.name(static_cast<int>(rank));
     if (ended)
       fail<ErrorKind::peer_lost>("{}: {} has exited; see its output. Last known status:\n{}", self,
-                                 failed_rank, describe_others());
+                                 failed_rank, list_others());
     fail<ErrorKind::peer_lost>(
         "{}: no heartbeat from {} for {:.0f} s; it was stopped, or its host is unreachable or overloaded "
         "(see `heartbeat_timeout_s`). Last known status:\n{}",
-        self, failed_rank, silent_s_[rank], describe_others());
+        self, failed_rank, silent_s_[rank], list_others());
   }
 }
 
 std::string StatusTable::describe_others() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
+  return list_others();
+}
+
+std::string StatusTable::list_others() const {
   std::string text;
   for (std::size_t rank = 0; rank < ranks_.size(); ++rank) {
     if (&ranks_[rank] == &local_) continue;
@@ -82,14 +86,18 @@ std::string StatusTable::describe_others() const {
 }
 
 double StatusTable::bytes_transferred() const {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
+  return sum_bytes();
+}
+
+double StatusTable::sum_bytes() const {
   double bytes = 0;
   for (const Status& entry : ranks_) bytes += entry.bytes_transferred;
   return bytes;
 }
 
 void StatusTable::append_heartbeat(double bytes_transferred, std::vector<std::byte>& message) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   ++local_.heartbeat;
   local_.now = monotonic_seconds();
   local_.bytes_transferred = bytes_transferred;
@@ -100,7 +108,7 @@ void StatusTable::append_heartbeat(double bytes_transferred, std::vector<std::by
 }
 
 void StatusTable::merge(std::span<const std::byte> message) {
-  const std::lock_guard lock(mutex_);
+  const MutexLock lock(mutex_);
   for (Status& entry : ranks_) {
     const auto received = take_value<Status>(message);
     if (received.heartbeat > entry.heartbeat) entry = received;

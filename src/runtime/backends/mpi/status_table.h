@@ -2,13 +2,13 @@
 // so a lookup never needs to communicate.
 #pragma once
 
-#include <mutex>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "backends/mpi/processes.h"
 #include "base/error.h"
+#include "base/mutex.h"
 
 namespace tacit::mpi {
 
@@ -37,15 +37,19 @@ class StatusTable {
   void merge(std::span<const std::byte> message);
 
  private:
+  [[nodiscard]] std::string list_others() const TACIT_REQUIRES(mutex_);
+  [[nodiscard]] double sum_bytes() const TACIT_REQUIRES(mutex_);
+
   const Processes& processes_;
-  mutable std::recursive_mutex mutex_;
-  std::vector<Status> ranks_;  // the entry with the higher heartbeat count is newer
-  Status& local_;
-  std::string reason_;
-  ErrorKind kind_ = ErrorKind::peer_lost;
-  std::vector<long> heartbeats_;  // per rank, at the last check
-  std::vector<double> silent_s_;  // time since the rank's last heartbeat or its exit
-  double last_check_s_ = 0, last_bytes_ = 0;
+  mutable Mutex mutex_;
+  std::vector<Status> ranks_ TACIT_GUARDED_BY(mutex_);  // the entry with the higher heartbeat count is newer
+  Status& local_ TACIT_GUARDED_BY(mutex_);
+  std::string reason_ TACIT_GUARDED_BY(mutex_);
+  ErrorKind kind_ TACIT_GUARDED_BY(mutex_) = ErrorKind::peer_lost;
+  std::vector<long> heartbeats_ TACIT_GUARDED_BY(mutex_);  // per rank, at the last check
+  std::vector<double> silent_s_ TACIT_GUARDED_BY(mutex_);  // time since the rank's last heartbeat or its exit
+  double last_check_s_ TACIT_GUARDED_BY(mutex_) = 0;
+  double last_bytes_ TACIT_GUARDED_BY(mutex_) = 0;
 };
 
 }  // namespace tacit::mpi

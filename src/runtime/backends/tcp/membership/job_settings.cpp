@@ -6,12 +6,12 @@
 #include <cstdio>
 #include <fstream>
 #include <map>
-#include <mutex>
 #include <sstream>
 #include <vector>
 
 #include "backends/tcp/network/local_sockets.h"
 #include "base/error.h"
+#include "base/mutex.h"
 #include "base/text.h"
 
 namespace tacit::tcp {
@@ -22,9 +22,9 @@ constexpr std::string_view file_magic = "tacit-rendezvous-1";
 // Backends that coexist in a process, such as those of two optimizers, form separate jobs. Reserves the
 // lowest unused instance index for the lifetime of the returned pointer.
 std::shared_ptr<const std::ptrdiff_t> reserve_instance_index(const Identity& identity) {
-  static std::mutex mutex;
+  static Mutex mutex;
   static std::map<std::string, std::vector<std::weak_ptr<const std::ptrdiff_t>>> by_job;
-  const std::lock_guard lock(mutex);
+  const MutexLock lock(mutex);
   auto& indices = by_job[fmt::format("{} {} {}", getpid(), identity.rank, identity.job)];
   const auto free =
       std::find_if(indices.begin(), indices.end(), [](const auto& entry) { return entry.expired(); });

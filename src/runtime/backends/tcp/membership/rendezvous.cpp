@@ -4,10 +4,8 @@
 
 #include <algorithm>
 #include <cmath>
-#include <condition_variable>
 #include <cstdio>
 #include <future>
-#include <mutex>
 #include <set>
 #include <thread>
 
@@ -284,16 +282,12 @@ void Rendezvous::start_advertising() {
 
 // Rewrites the file if a partitioned rank has published itself as the coordinator.
 void Rendezvous::maintain_file(const std::stop_token& stop) {
-  std::mutex mutex;
-  std::condition_variable_any pause;
-  std::unique_lock lock(mutex);
-  while (!stop.stop_requested()) {
+  for (double pause_s = 0; sleep_unless_stopped(pause_s, stop); pause_s = advertise_interval_s) {
     try {
       if (is_coordinator_ && read_rendezvous_file(settings_.rendezvous) != endpoint_)
         write_rendezvous_file(settings_.rendezvous, endpoint_);
     } catch (const RuntimeError&) {  // the disk may be temporarily full
     }
-    pause.wait_for(lock, stop, to_duration(advertise_interval_s), [] { return false; });
   }
 }
 

@@ -10,10 +10,8 @@
 
 #include <algorithm>
 #include <array>
-#include <condition_variable>
 #include <csignal>
 #include <cstring>
-#include <mutex>
 
 #include "base/error.h"
 #include "base/system.h"
@@ -121,13 +119,6 @@ bool has_writer(const std::filesystem::path& path) {
 
 std::int64_t wall_clock_ns() {
   return std::chrono::nanoseconds(std::chrono::system_clock::now().time_since_epoch()).count();
-}
-
-bool sleep_unless_stopped(double seconds, const std::stop_token& stop) {
-  std::mutex mutex;
-  std::unique_lock lock(mutex);
-  std::condition_variable_any().wait_for(lock, stop, to_duration(seconds), [] { return false; });
-  return !stop.stop_requested();
 }
 
 }  // namespace tacit::tcp

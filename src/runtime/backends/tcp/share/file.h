@@ -70,7 +70,4 @@ bool has_writer(const std::filesystem::path& path);
 // Returns the time since the epoch, as a modification time states it.
 std::int64_t wall_clock_ns();
 
-// Sleeps, and returns false at once if a stop is requested.
-bool sleep_unless_stopped(double seconds, const std::stop_token& stop);
-
 }  // namespace tacit::tcp

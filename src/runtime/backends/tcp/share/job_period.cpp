@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "backends/tcp/share/manifest.h"
+#include "base/system.h"
 
 namespace tacit::tcp {
 namespace {

@@ -127,15 +127,12 @@ TEST_P(TorchModels, GradientsMatchPyTorch) {
     for (std::size_t i = parts[p].offset; i < parts[p].offset + parts[p].size(); ++i) {
       squares += static_cast<double>(gradient[i]) * gradient[i];
     }
-    const double norm = reference.at("gradient")[p][0], last = reference.at("gradient")[p][1];
-    // A bias that a normalization cancels has no gradient. Both programs then compute only rounding errors,
-    // which depend on the processor.
-    if (constexpr double max_noise = 1e-5; norm < max_noise) {
-      EXPECT_LT(std::sqrt(squares), max_noise) << parts[p].name;
-      continue;
-    }
-    EXPECT_NEAR(std::sqrt(squares), norm, 1e-4 * norm + 1e-6) << parts[p].name;
-    EXPECT_NEAR(gradient[parts[p].offset + parts[p].size() - 1], last, 1e-4 * norm + 1e-6) << parts[p].name;
+    constexpr double rounding = 1e-6;
+    const double norm = reference.at("gradient")[p][0], tolerance = 1e-4 * norm + rounding;
+    // The gradient of a bias that a normalization cancels is exactly zero. Its reference is a rounding error.
+    const double last = norm < rounding ? 0 : reference.at("gradient")[p][1].get<double>();
+    EXPECT_NEAR(std::sqrt(squares), norm, tolerance) << parts[p].name;
+    EXPECT_NEAR(gradient[parts[p].offset + parts[p].size() - 1], last, tolerance) << parts[p].name;
   }
 }
 

@@ -143,3 +143,34 @@ def test_lars_moves_as_far_as_with_averaged_gradients():
         for method in (sparse, "parallel")
     )
     assert actual == pytest.approx(expected, rel=0.2)  # unscaled updates fall short by over 40%
+
+
+class CollectiveLars(Lars):
+    """Logs a figure of the model on rank 0, which a copy of the optimizer cannot do."""
+
+    def step(self):
+        if dist.get_rank() == 0:
+            self.norms = [weights.norm() for weights in self.model.parameters()]
+        dist.all_reduce(torch.ones(1))
+        super().step()
+
+
+def train_with_a_collective_optimizer(options):
+    model = DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = CollectiveLars(model.parameters(), lr=0.1, weight_decay=0.1)
+    optimizer.model = model
+    optimizer.param_groups[0].update(options)
+    for _ in range(20):
+        optimizer.zero_grad()
+        model(torch.randn(64)).sum().backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("options", [{}, {"betas": (0.9, 0.99)}], ids=["like SGD", "like Adam"])
+@pytest.mark.parametrize("machines", [[1, 1], [2, 2]], ids=["one rank", "two ranks"])
+def test_a_probe_that_fails_on_only_one_rank_is_explained(machines, options):
+    method = launch.recipe("auto", schedule="every(1)", global_codec="sparse(density=0.1)")
+    ranks = launch.attempt(
+        train_with_a_collective_optimizer, machines, {"method": method}, options=options
+    )
+    assert all("copy of the optimizer" in rank["error"] for rank in ranks)

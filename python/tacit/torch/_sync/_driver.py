@@ -14,9 +14,10 @@ from ..._session import Session
 from .._dense._operations import OperationRunner
 from .._device._kernels import MAX_THREADS
 from .._device._stopwatch import Stopwatch
-from .._job._collectives import Collectives
+from .._job._collectives import END_OF_PROBE, Collectives
 from .._job._network import JobNetwork
 from .._replica import _shards
+from .._replica._decay import DecayEstimator
 from .._replica._optimizers import is_adaptive
 from .._replica._ranks import SiteRanks
 from .._replica._replica import ModelReplica, find_unused
@@ -73,14 +74,16 @@ class SessionDriver:
         loads: LoadTracker,
     ) -> None:
         settings = collectives.network.settings
-        scales_updates = MethodFlag.LOOKAHEAD in method  # otherwise a probe is not worth its cost
+        has_adaptive_optimizer = replica.has_moments
+        if MethodFlag.LOOKAHEAD in method:  # otherwise a probe is not worth its cost
+            has_adaptive_optimizer = _probe_optimizer(replica, collectives)
         self.session = Session(
             settings.method,
             steps=settings.steps,
             steps_per_epoch=settings.steps_per_epoch,
             batch_size=_weight_of_site(collectives.network),
             timeout_s=collectives.timeout_s,
-            adaptive_optimizer=is_adaptive(replica) if scales_updates else replica.has_moments,
+            adaptive_optimizer=has_adaptive_optimizer,
             embeddings=replica.embeddings,
             threads=min(torch.get_num_threads(), MAX_THREADS),
         )
@@ -240,6 +243,18 @@ class SessionDriver:
     def _on_wait(self) -> None:
         self.model.keep_alive()
         self._collectives.check(is_stalled=self.model.idle_clock() > self._call_begin_s + _STALL_S)
+
+
+def _probe_optimizer(replica: ModelReplica, collectives: Collectives) -> bool:
+    """Return whether the optimizer is adaptive. Collective across the job.
+
+    Raises ConfigError if a probe fails on some ranks while the others wait for them. The probe of
+    the weight decay is tried too, because the later ones are not followed by a collective.
+    """
+    has_adaptive_optimizer = is_adaptive(replica)
+    DecayEstimator(replica, warns=False).after_step()
+    collectives.run(END_OF_PROBE)
+    return has_adaptive_optimizer
 
 
 def _weight_of_site(network: JobNetwork) -> int:

@@ -385,6 +385,21 @@ def test_a_refusal_on_one_machine_does_not_restart_the_job(tmp_path):
 
 
 @pytest.mark.full
+def test_an_elastic_job_restarts_after_a_refusal(tmp_path):
+    body = """
+        is_first_attempt = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+        rank = int(os.environ["RANK"])
+        init_process_group("gloo", rank=0 if is_first_attempt else rank, world_size=2)
+        if is_first_attempt:
+            sys.exit(1)
+        train()
+    """
+    first, second = outputs_of(tmp_path, body, ["--max-restarts=3", "--min-nodes=1"])
+    assert "must use torchrun's RANK" in second
+    assert "checksum" in first and "checksum" in second
+
+
+@pytest.mark.full
 def test_a_trial_with_separate_directories_fails_like_the_real_job(tmp_path):
     (tmp_path / "out").mkdir()
     (tmp_path / "train.py").write_text(PREAMBLE + MISSING_FILE.replace("best", "out/best"))

@@ -157,6 +157,20 @@ TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
   EXPECT_GE(bits / 2, plan_for(0).second);
 }
 
+// Slow first rounds must not decide the size of all later messages.
+TEST(Auto, TakesASmallStepOnlyUpToTheLargestUsefulSize) {
+  const auto revise_smaller_plan = [](double s_per_byte) {
+    const LinkStats link{.elements = 1e6, .s_per_byte = s_per_byte, .step_s = 0.1, .overlaps = true};
+    const schedule::RoundPlanner planner({1, INFINITY, 1000, 2}, link);
+    auto plan = planner.best();
+    plan.message.bits *= 0.9;
+    return planner.revise(plan);
+  };
+  const auto on_fast_link = revise_smaller_plan(1e-6);
+  EXPECT_EQ(on_fast_link ? on_fast_link->message.bits : 0, schedule::useful_bits(1));
+  EXPECT_FALSE(revise_smaller_plan(2e-6));
+}
+
 TEST(Auto, KeepsItsPlanOnAConstantLink) {
   for (const double ratio : {0.1, 0.2, 0.25, 0.4, 1.0, 3.0, 12.0, 100.0, 140.0, 1000.0}) {
     for (const int latency_us : {50, 25000}) {

@@ -164,7 +164,10 @@ std::optional<RoundPlan> RoundPlanner::revise(const RoundPlan& current) const {
   optimist.link_.step_s *= max_overload;
   const bool fits =
       current.message.bits <= optimist.fitting_bits(current) && (link_.overlaps || !current.message.overlaps);
-  const bool may_grow = with_best_bits(current).message.bits > min_growth * current.message.bits;
+  // The largest useful size does not depend on any measurement, so a small step up to it is not noise.
+  const double bits = with_best_bits(current).message.bits;
+  const bool is_largest = bits >= round_down(useful_bits(current.period));
+  const bool may_grow = bits > (is_largest ? 1 : min_growth) * current.message.bits;
   const RoundPlan chosen = best();
   if (fits && !may_grow && slowdown(current) <= min_gain * slowdown(chosen)) return std::nullopt;
   return chosen;

@@ -123,8 +123,8 @@ def test_the_effective_decay_is_that_of_the_script(sites, name, plan):
 
 @pytest.mark.parametrize("sites", [2, pytest.param(8, marks=pytest.mark.full)])
 def test_the_effective_decay_of_the_default_method_is_that_of_the_script(sites):
-    # The plan follows the machine's load, and each change of it shifts the residuals. In a longer
-    # run, those shifts are a smaller part of the measured decay.
+    # The weights show the decay one to two periods late, and the period follows the machine's load.
+    # A change of the period thus adds a fixed error, which is a smaller part of a longer run.
     flags = {"mbit": 3, "ranks_per_site": 1}
     first, *_ = launch.attempt(measure_decay, [sites], flags, name="adamw", measured_steps=600)
     assert first["result"] == pytest.approx(DECAYS, rel=0.03, abs=1e-3)

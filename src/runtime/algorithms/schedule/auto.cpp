@@ -184,7 +184,7 @@ class AutoState final : public ScheduleState {
   }
   void update_forecast() {
     forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_),
-                 planner().all_reduce_s(sizeof(float)) / link_.step_s};
+                 planner().all_reduce_s(sizeof(float)) / link_.step_s, link_.latency_s};
   }
 
   PlanLimits limits_;

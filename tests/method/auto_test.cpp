@@ -157,6 +157,28 @@ TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
   EXPECT_GE(bits / 2, plan_for(0).second);
 }
 
+// A late node receives at once, and may stop waiting before its own message is confirmed.
+TEST(Auto, DoesNotMistakeLatencyForASlowLink) {
+  const auto final_bits = [](long late_round) {
+    const LinkStats link{
+        .elements = 1e5, .latency_s = 0.05, .s_per_byte = 5e-6, .step_s = 0.08, .overlaps = true};
+    const auto schedule = schedules().make("auto");
+    const auto state = schedule->start({.nodes = 2});
+    state->on_probe(link);
+    for (long round = 0; round < 100; ++round) {
+      const double bytes = state->message_plan().bits / 8 * link.elements;
+      const double transfer_s = link.latency_s + bytes * link.s_per_byte;
+      AverageStats stats{round, 0, 0, 0};
+      stats.times = {bytes, transfer_s, transfer_s + link.latency_s, link.step_s, 1e-4, true};
+      if (round == late_round) stats.times = {bytes, 0, 0.06, link.step_s, 1e-4, true};
+      state->on_average(stats);
+    }
+    EXPECT_EQ(state->forecast().latency_s, link.latency_s);
+    return state->message_plan().bits;
+  };
+  EXPECT_EQ(final_bits(5), final_bits(-1));
+}
+
 // Slow first rounds must not decide the size of all later messages.
 TEST(Auto, TakesASmallStepOnlyUpToTheLargestUsefulSize) {
   const auto revise_smaller_plan = [](double s_per_byte) {

@@ -92,8 +92,10 @@ class AutoState final : public ScheduleState {
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !replay_.empty()) return;
+    // The transfer's time is only a lower bound, which a late node shortens, so it must not limit the
+    // latency.
+    link_.latency_s = std::min(link_.latency_s, std::max(times.received_s, times.confirmed_s));
     const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
-    link_.latency_s = std::min(link_.latency_s, transfer_s);
     // A transfer that is lost in the latency shows only that the link is at least that fast.
     const double bytes = (nodes_ - 1) * (times.bytes + limits_.fixed_bytes);
     const double resolution = std::min(transfer_s / 20 / bytes, estimate_.s_per_byte());

@@ -158,25 +158,19 @@ TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
 }
 
 // A late node receives at once, and may stop waiting before its own message is confirmed.
-TEST(Auto, DoesNotMistakeLatencyForASlowLink) {
-  const auto final_bits = [](long late_round) {
-    const LinkStats link{
-        .elements = 1e5, .latency_s = 0.05, .s_per_byte = 5e-6, .step_s = 0.08, .overlaps = true};
+TEST(Auto, LowersItsLatencyOnlyForARoundThatWasShorter) {
+  const auto latency_after = [](double confirmed_s) {
     const auto schedule = schedules().make("auto");
     const auto state = schedule->start({.nodes = 2});
-    state->on_probe(link);
-    for (long round = 0; round < 100; ++round) {
-      const double bytes = state->message_plan().bits / 8 * link.elements;
-      const double transfer_s = link.latency_s + bytes * link.s_per_byte;
-      AverageStats stats{round, 0, 0, 0};
-      stats.times = {bytes, transfer_s, transfer_s + link.latency_s, link.step_s, 1e-4, true};
-      if (round == late_round) stats.times = {bytes, 0, 0.06, link.step_s, 1e-4, true};
-      state->on_average(stats);
-    }
-    EXPECT_EQ(state->forecast().latency_s, link.latency_s);
-    return state->message_plan().bits;
+    state->on_probe(
+        {.elements = 1e5, .latency_s = 0.05, .s_per_byte = 5e-6, .step_s = 0.08, .overlaps = true});
+    AverageStats stats{0, 0, 0, 0};
+    stats.times = {3000, 0, confirmed_s, 0.08, 1e-4, true};
+    state->on_average(stats);
+    return state->forecast().latency_s;
   };
-  EXPECT_EQ(final_bits(5), final_bits(-1));
+  EXPECT_EQ(latency_after(0.06), 0.05);
+  EXPECT_EQ(latency_after(0.01), 0.01);
 }
 
 // Slow first rounds must not decide the size of all later messages.

@@ -47,17 +47,22 @@ void Forwarder::read(End& end) {
 }
 
 // The link is a token bucket, like a traffic shaper: after a pause, it sends a small burst at once.
-void Forwarder::write_when_due(End& end, std::size_t bytes) {
+void Forwarder::occupy_link(End& end, double wire_bytes) {
   constexpr double min_burst_bytes = 2 * (packet_header_bytes + packet_payload_bytes);
   constexpr double min_burst_s = 0.002;  // a late timer must not lower the rate
-  if (end.bytes_per_s <= 0) return write(end, bytes);
-  const auto payload_bytes = static_cast<double>(bytes);
-  const double wire_bytes =
-      payload_bytes + packet_header_bytes * std::ceil(payload_bytes / packet_payload_bytes);
   const double burst_s = std::max(min_burst_s, min_burst_bytes / end.bytes_per_s);
-  double& due_s = *end.due_s;
-  due_s = std::max(due_s, loop_.now() - burst_s) + wire_bytes / end.bytes_per_s;
-  end.delay = loop_.after(std::max(0.0, due_s - loop_.now()), [this, &end, bytes] { write(end, bytes); });
+  *end.due_s = std::max(*end.due_s, loop_.now() - burst_s) + wire_bytes / end.bytes_per_s;
+}
+
+// TCP acknowledges every second packet, which takes time on the link in the other direction.
+void Forwarder::write_when_due(End& end, std::size_t bytes) {
+  const auto payload_bytes = static_cast<double>(bytes);
+  const double header_bytes = packet_header_bytes * std::ceil(payload_bytes / packet_payload_bytes);
+  if (end.other->bytes_per_s > 0) occupy_link(*end.other, header_bytes / 2);
+  if (end.bytes_per_s <= 0) return write(end, bytes);
+  occupy_link(end, payload_bytes + header_bytes);
+  end.delay =
+      loop_.after(std::max(0.0, *end.due_s - loop_.now()), [this, &end, bytes] { write(end, bytes); });
 }
 
 // Passes on what an end has sent. An error is left to the other end's read, so that its last bytes arrive.

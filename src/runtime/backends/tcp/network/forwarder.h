@@ -49,6 +49,7 @@ class Forwarder {
 
   End make_end(std::unique_ptr<Stream> stream, End& other, const Uplink& uplink);
   void read(End& end);
+  void occupy_link(End& end, double wire_bytes);
   void write_when_due(End& end, std::size_t bytes);
   void write(End& end, std::size_t bytes);
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..._errors import ConfigError, Error, PeerLostError, TimeoutError, inform
+from ..._errors import Error, PeerLostError, TimeoutError, inform
 from ._channel import MessageChannel, Payload, wait_for_bytes
 from ._network import JobNetwork
 from ._survivors import Members, Survivors
@@ -33,10 +33,14 @@ SKIPPED_SCHEDULER_ERROR = (
     "iteration, or all-reduce the decision to skip"
 )
 END_OF_PROBE = "the end of the optimizer's probe"
-_FAILED_PROBE_ERROR = (
-    "tacit steps a copy of the optimizer to learn how it behaves, and that copy has no access to "
-    "the model. Its step has failed on some ranks, while the others wait for them in a collective. "
-    "Move the code that only some ranks run, such as logging, out of the optimizer's step()"
+_PROBE_ADVICE = (
+    "In the probe, tacit steps a copy of the optimizer, which has no access to the model. If "
+    "step() reads the model on only some ranks, as for logging, move that code out of step()"
+)
+_MISMATCH_ADVICE = (
+    "Losses and gradients differ between sites, so all-reduce or broadcast any value that decides "
+    "whether to stop, skip a step or save. All machines also need the same arguments, data and "
+    "checkpoint"
 )
 _MAIN_THREAD = "collectives"
 _OWN_CODE = os.path.dirname(torch.__file__), os.path.dirname(os.path.dirname(__file__))
@@ -347,14 +351,11 @@ class Collectives:
     def _mismatch(self, peer: int, peer_call: CallHeader, own_action: str) -> Error:
         if SKIPPED_SCHEDULER in (peer_call.operation + own_action):
             return Error(SKIPPED_SCHEDULER_ERROR)
-        if END_OF_PROBE in (peer_call.operation + own_action):
-            return ConfigError(_FAILED_PROBE_ERROR)
+        is_probe = END_OF_PROBE in (peer_call.operation + own_action)
         return MismatchError(
             f"{self.network.name(peer)} has reached {_describe(peer_call)}, but "
             f"{self.network.name(self.network.rank)} {own_action}. All ranks must make such calls "
-            "together. Losses and gradients differ between sites, so all-reduce or "
-            "broadcast any value that decides whether to stop, skip a step or save. All machines "
-            "also need the same arguments, data and checkpoint"
+            f"together. {_PROBE_ADVICE if is_probe else _MISMATCH_ADVICE}"
         )
 
 

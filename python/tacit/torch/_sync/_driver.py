@@ -251,8 +251,9 @@ class SessionDriver:
 def _probe_optimizer(replica: ModelReplica, collectives: Collectives) -> bool:
     """Return whether the optimizer is adaptive. Collective across the job.
 
-    Raises ConfigError if a probe fails on some ranks while the others wait for them. The probe of
-    the weight decay is tried too, because the later ones are not followed by a collective.
+    An optimizer's step may call collectives, so a probe that fails on only some ranks would leave
+    the others waiting. The final collective turns that into a MismatchError. It also covers the
+    probe of the weight decay, which is tried here once because training repeats it unchecked.
     """
     has_adaptive_optimizer = is_adaptive(replica)
     DecayEstimator(replica, warns=False).after_step()

@@ -366,9 +366,6 @@ class Session:
     def _reserve_link(self, fraction: float) -> None:
         check(library.tacit_reserve_link(self._handle, fraction))
 
-    def _set_collective_wait(self, seconds: float) -> None:
-        check(library.tacit_set_collective_wait(self._handle, seconds))
-
     def _set_step_time(self, seconds: float) -> None:
         check(library.tacit_set_step_time(self._handle, seconds))
 

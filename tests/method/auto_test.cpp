@@ -159,18 +159,20 @@ TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
 
 // A late node receives at once, and may stop waiting before its own message is confirmed.
 TEST(Auto, LowersItsLatencyOnlyForARoundThatWasShorter) {
+  // On a link without a limit on its rate, an all-reduce takes two latencies.
   const auto latency_after = [](double confirmed_s) {
+    constexpr double step_s = 0.08;
     const auto schedule = schedules().make("auto");
     const auto state = schedule->start({.nodes = 2});
     state->on_probe(
-        {.elements = 1e5, .latency_s = 0.05, .s_per_byte = 5e-6, .step_s = 0.08, .overlaps = true});
+        {.elements = 1e5, .latency_s = 0.05, .s_per_byte = 1e-12, .step_s = step_s, .overlaps = true});
     AverageStats stats{0, 0, 0, 0};
-    stats.times = {3000, 0, confirmed_s, 0.08, 1e-4, true};
+    stats.times = {3000, 0, confirmed_s, step_s, 1e-4, true};
     state->on_average(stats);
-    return state->forecast().latency_s;
+    return state->forecast().all_reduce_steps * step_s / 2;
   };
-  EXPECT_EQ(latency_after(0.06), 0.05);
-  EXPECT_EQ(latency_after(0.01), 0.01);
+  EXPECT_NEAR(latency_after(0.06), 0.05, 1e-4);
+  EXPECT_NEAR(latency_after(0.01), 0.01, 1e-4);
 }
 
 // Slow first rounds must not decide the size of all later messages.

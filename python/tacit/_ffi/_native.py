@@ -168,7 +168,6 @@ def _load() -> ctypes.CDLL:
         "exit_barrier": (real,),
         "close": (),
         "set_step_time": (real,),
-        "set_collective_wait": (real,),
         "reserve_link": (real,),
         "set_timeout": (real,),
         "set_lr": (real,),

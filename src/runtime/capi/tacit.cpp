@@ -412,10 +412,6 @@ int tacit_end_step(tacit_session* session) {
   return with_loop(session, [&](ExternalLoop& loop) { session->optimizer_reset = loop.end_step(); });
 }
 
-int tacit_set_collective_wait(tacit_session* session, double seconds) {
-  return with_loop(session, [&](ExternalLoop& loop) { loop.set_collective_wait(seconds); });
-}
-
 int tacit_reserve_link(tacit_session* session, double fraction) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.reserve_link(fraction); });
 }

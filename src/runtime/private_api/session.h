@@ -25,10 +25,6 @@ extern "C" {
  * rounds on all ranks, for the sum of their fractions. Optional. Returns a tacit_status. */
 int tacit_reserve_link(tacit_session* session, double fraction);
 
-/* Reports how long a step waits for the script's own collectives, in addition to the time passed to
- * tacit_set_step_time. Returns a tacit_status. */
-int tacit_set_collective_wait(tacit_session* session, double seconds);
-
 /* Replaces timeout_s for the following rounds, until the membership changes. Optional. Returns a
  * tacit_status. */
 int tacit_set_timeout(tacit_session* session, double seconds);

@@ -189,11 +189,7 @@ void ExternalLoop::submit_batch() {
   const LoopBatch& batch = run_.progress.batch();
   const bool has_loss = !std::isnan(batch.loss);
   const double loss = has_loss ? batch.loss : 0;
-  // A round's message travels while the script waits for its own collectives. Only one latency of that wait
-  // is certain. The rest may be caused by the message, and larger ones would then seem to fit ever better.
-  const double hidden_s = std::min(collective_wait_s_, run_.node()->forecast().latency_s);
-  synchronizer().submit_batch(
-      {batch.usable ? loss : unknown, has_loss, false, step_s_ + hidden_s, reserved_link_});
+  synchronizer().submit_batch({batch.usable ? loss : unknown, has_loss, false, step_s_, reserved_link_});
 }
 
 // After a membership change the other ranks may be some steps ahead. The script skips batches to catch up.

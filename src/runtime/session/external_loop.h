@@ -31,8 +31,6 @@ class ExternalLoop {
   bool end_step();
   // Replaces the measured time of the following steps.
   void set_step_time(double seconds) { step_s_ = seconds; }
-  // Sets how long each of the following steps waits for the script's own collectives, beyond that time.
-  void set_collective_wait(double seconds) { collective_wait_s_ = seconds; }
   // Leaves a fraction of the link to other traffic.
   void reserve_link(double fraction);
   // Replaces the learning rate of the step that awaits its update.
@@ -69,7 +67,6 @@ class ExternalLoop {
   BatchFingerprint fingerprint_{run_.progress, run_.log.warnings()};
   Stage stage_ = Stage::between_steps;
   double step_s_ = 0;  // see `set_step_time`
-  double collective_wait_s_ = 0;
   double reserved_link_ = 0;
   std::vector<double> weight_decays_;  // by tensor, or empty
 };

@@ -1,6 +1,5 @@
 """Runs a session's rounds in the script's optimizer steps, on its training thread."""
 
-import dataclasses
 import itertools
 import math
 import re
@@ -15,7 +14,7 @@ from ..._session import Session
 from .._dense._operations import OperationRunner
 from .._device._kernels import MAX_THREADS
 from .._device._stopwatch import Stopwatch
-from .._job._collectives import END_OF_PROBE, Collectives, WaitTimes
+from .._job._collectives import END_OF_PROBE, Collectives
 from .._job._network import JobNetwork
 from .._replica import _shards
 from .._replica._decay import DecayEstimator
@@ -116,7 +115,7 @@ class SessionDriver:
         self._is_updating = False  # the session awaits the optimizer's step
         self._unmeasured_s = conditions.step_s
         self._call_begin_s = 0.0
-        self._earlier_waits = WaitTimes()  # at the end of this session's last call
+        self._waited_s = 0.0  # the total of all waits at the end of this session's last call
         self._run_on_first_rank(self._start)
         if self.lookahead:
             self.lookahead.edits.refresh_if_stale()
@@ -210,7 +209,7 @@ class SessionDriver:
             raise type(error)(message) from error.__cause__
         finally:
             self._collectives.waits.rounds_s += max(0, self.model.idle_clock() - self._call_begin_s)
-            self._earlier_waits = dataclasses.replace(self._collectives.waits)
+            self._waited_s = self._collectives.waits.total_s
 
     def _start(self) -> None:
         network = self._collectives.network
@@ -221,10 +220,8 @@ class SessionDriver:
     def _begin_step(self, is_valid: bool) -> StepFlag | None:
         """Return the step's flags, or None if it is over without an update."""
         # Exclude other waits for the link, or larger messages would seem to fit ever better.
-        waits = self._collectives.waits
-        waited_s = waits.total_s - self._earlier_waits.total_s
+        waited_s = self._collectives.waits.total_s - self._waited_s
         self.session._set_step_time(self._stopwatch.stop(self._unmeasured_s - waited_s))
-        self.session._set_collective_wait(waits.collectives_s - self._earlier_waits.collectives_s)
         self._unmeasured_s = 0
         self.session._reserve_link(self._collectives.network.reserved_link)
         self.session._set_timeout(self._collectives.timeout_s)  # the script may have changed it

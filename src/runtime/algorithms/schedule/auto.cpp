@@ -92,8 +92,8 @@ class AutoState final : public ScheduleState {
   void on_average(const AverageStats& stats) override {
     const RoundTimes& times = stats.times;
     if (nodes_ == 1 || times.bytes == 0 || !(times.step_s > 0) || !replay_.empty()) return;
-    // The transfer's time is only a lower bound, which a late node shortens, so it must not limit the
-    // latency.
+    // A late node receives at once, and may stop waiting before its own message is confirmed. Its
+    // `transfer_s` is then below the true latency, so the latency is compared with the whole wait instead.
     link_.latency_s = std::min(link_.latency_s, std::max(times.received_s, times.confirmed_s));
     const double transfer_s = std::max(times.received_s, times.confirmed_s - link_.latency_s);
     // A transfer that is lost in the latency shows only that the link is at least that fast.
@@ -186,7 +186,7 @@ class AutoState final : public ScheduleState {
   }
   void update_forecast() {
     forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_),
-                 planner().all_reduce_s(sizeof(float)) / link_.step_s, link_.latency_s};
+                 planner().all_reduce_s(sizeof(float)) / link_.step_s};
   }
 
   PlanLimits limits_;

@@ -105,7 +105,6 @@ struct Reason {
 struct Forecast {
   double steps = 1, time = 1;
   double all_reduce_steps = 0;  // the time of a float32 all-reduce, in steps; 0 if it is unknown
-  double latency_s = 0;         // one way; 0 if it is unknown
 };
 
 // Every node runs its own copy, and all copies make the same decisions.

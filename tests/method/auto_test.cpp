@@ -161,15 +161,15 @@ TEST(Auto, AmortizesTheOverheadOfARoundWithoutSendingLess) {
 TEST(Auto, LowersItsLatencyOnlyForARoundThatWasShorter) {
   // On a link without a limit on its rate, an all-reduce takes two latencies.
   const auto latency_after = [](double confirmed_s) {
-    constexpr double step_s = 0.08;
+    constexpr double long_step_s = 0.08;
     const auto schedule = schedules().make("auto");
     const auto state = schedule->start({.nodes = 2});
     state->on_probe(
-        {.elements = 1e5, .latency_s = 0.05, .s_per_byte = 1e-12, .step_s = step_s, .overlaps = true});
+        {.elements = 1e5, .latency_s = 0.05, .s_per_byte = 1e-12, .step_s = long_step_s, .overlaps = true});
     AverageStats stats{0, 0, 0, 0};
-    stats.times = {3000, 0, confirmed_s, step_s, 1e-4, true};
+    stats.times = {3000, 0, confirmed_s, long_step_s, 1e-4, true};
     state->on_average(stats);
-    return state->forecast().all_reduce_steps * step_s / 2;
+    return state->forecast().all_reduce_steps * long_step_s / 2;
   };
   EXPECT_NEAR(latency_after(0.06), 0.05, 1e-4);
   EXPECT_NEAR(latency_after(0.01), 0.01, 1e-4);

@@ -174,3 +174,4 @@ def test_a_probe_that_fails_on_only_one_rank_is_explained(machines, options):
         train_with_a_collective_optimizer, machines, {"method": method}, options=options
     )
     assert all("copy of the optimizer" in rank["error"] for rank in ranks)
+    assert any("ConfigError" in rank["traceback"] for rank in ranks)  # so the job does not restart

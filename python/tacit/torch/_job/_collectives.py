@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..._errors import Error, PeerLostError, TimeoutError, inform
+from ..._errors import ConfigError, Error, PeerLostError, TimeoutError, inform
 from ._channel import MessageChannel, Payload, wait_for_bytes
 from ._network import JobNetwork
 from ._survivors import Members, Survivors
@@ -351,12 +351,14 @@ class Collectives:
     def _mismatch(self, peer: int, peer_call: CallHeader, own_action: str) -> Error:
         if SKIPPED_SCHEDULER in (peer_call.operation + own_action):
             return Error(SKIPPED_SCHEDULER_ERROR)
-        is_probe = END_OF_PROBE in (peer_call.operation + own_action)
-        return MismatchError(
+        calls = (
             f"{self.network.name(peer)} has reached {_describe(peer_call)}, but "
             f"{self.network.name(self.network.rank)} {own_action}. All ranks must make such calls "
-            f"together. {_PROBE_ADVICE if is_probe else _MISMATCH_ADVICE}"
+            "together"
         )
+        if END_OF_PROBE in (peer_call.operation + own_action):
+            return ConfigError(f"{calls}. {_PROBE_ADVICE}")
+        return MismatchError(f"{calls}. {_MISMATCH_ADVICE}")
 
 
 class _TransferProgress:

@@ -249,7 +249,7 @@ def _probe_optimizer(replica: ModelReplica, collectives: Collectives) -> bool:
     """Return whether the optimizer is adaptive. Collective across the job.
 
     An optimizer's step may call collectives, so a probe that fails on only some ranks would leave
-    the others waiting. The final collective turns that into a MismatchError. It also covers the
+    the others waiting. The final collective turns that into a ConfigError. It also covers the
     probe of the weight decay, which is tried here once because training repeats it unchecked.
     """
     has_adaptive_optimizer = is_adaptive(replica)

@@ -175,6 +175,16 @@ TEST(Auto, LowersItsLatencyOnlyForARoundThatWasShorter) {
   EXPECT_NEAR(latency_after(0.01), 0.01, 1e-4);
 }
 
+TEST(Auto, DoesNotPredictAFastAllReduceFromMessagesThatFitInABurst) {
+  const auto schedule = schedules().make("auto");
+  const auto state = schedule->start({.nodes = 2});
+  state->on_probe({.elements = 4e4, .s_per_byte = 4e-6, .step_s = 0.05, .overlaps = true});
+  AverageStats stats{0, 0, 0, 0};
+  stats.times = {2500, 1e-4, 1e-4, 0.05, 1e-4, true};
+  for (int round = 0; round < 100; ++round) state->on_average(stats);
+  EXPECT_NEAR(state->forecast().all_reduce_steps, 4 * 4e4 * 4e-6 / 0.05, 0.1);
+}
+
 // Slow first rounds must not decide the size of all later messages.
 TEST(Auto, TakesASmallStepOnlyUpToTheLargestUsefulSize) {
   const auto revise_smaller_plan = [](double s_per_byte) {

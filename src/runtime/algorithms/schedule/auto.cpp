@@ -63,6 +63,7 @@ class AutoState final : public ScheduleState {
     wants_probe_ = false;
     link_ = link;
     link_.overlaps = link.overlaps && !is_blocking_;
+    probed_s_per_byte_ = link.s_per_byte;
     estimate_ = LinkEstimate(link.s_per_byte);
     step_s_.fill(link.step_s);
     LinkStats on_cpu = link_;
@@ -185,8 +186,11 @@ class AutoState final : public ScheduleState {
     update_forecast();
   }
   void update_forecast() {
+    // Small messages may fit in a traffic shaper's burst, so only the probe shows how fast gradients travel.
+    LinkStats saturated = link_;
+    saturated.s_per_byte = std::max(link_.s_per_byte, probed_s_per_byte_);
     forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_),
-                 planner().all_reduce_s(sizeof(float)) / link_.step_s};
+                 RoundPlanner(limits_, saturated).all_reduce_s(sizeof(float)) / link_.step_s};
   }
 
   PlanLimits limits_;
@@ -200,6 +204,7 @@ class AutoState final : public ScheduleState {
   bool may_average_gradients_;
   double tolerated_wait_ = 0, excess_wait_ = 0;  // of synchronous training, in steps
   Forecast forecast_;
+  double probed_s_per_byte_ = 0;  // only for the forecast
   double ratio_ = 0;  // the reason for the plan
   LinkStats link_;
   History step_s_, codec_s_;

@@ -205,7 +205,7 @@ class AutoState final : public ScheduleState {
   double tolerated_wait_ = 0, excess_wait_ = 0;  // of synchronous training, in steps
   Forecast forecast_;
   double probed_s_per_byte_ = 0;  // only for the forecast
-  double ratio_ = 0;  // the reason for the plan
+  double ratio_ = 0;              // the reason for the plan
   LinkStats link_;
   History step_s_, codec_s_;
   LinkEstimate estimate_;

@@ -182,7 +182,18 @@ TEST(Auto, DoesNotPredictAFastAllReduceFromMessagesThatFitInABurst) {
   AverageStats stats{0, 0, 0, 0};
   stats.times = {2500, 1e-4, 1e-4, 0.05, 1e-4, true};
   for (int round = 0; round < 100; ++round) state->on_average(stats);
-  EXPECT_NEAR(state->forecast().all_reduce_steps, 4 * 4e4 * 4e-6 / 0.05, 0.1);
+  const double all_reduce_steps = 4 * 4e4 * 4e-6 / 0.05;
+  EXPECT_NEAR(state->forecast().all_reduce_steps, all_reduce_steps, 0.1);
+  EXPECT_EQ(state->reason().value, state->forecast().all_reduce_steps);
+
+  const auto restored = schedule->start({.nodes = 2});
+  MemoryArchive archive;
+  state->serialize(archive);
+  archive.start_loading();
+  restored->serialize(archive);
+  EXPECT_NEAR(restored->forecast().all_reduce_steps, all_reduce_steps, 0.1);
+  restored->on_average(stats);
+  EXPECT_NEAR(restored->forecast().all_reduce_steps, all_reduce_steps, 0.1);
 }
 
 // Slow first rounds must not decide the size of all later messages.

@@ -107,7 +107,7 @@ TEST(Checkpoint, CanBeSavedAtAnyStep) {
 TEST(Checkpoint, RejectsOlderFormatVersion) {
   const fs::path fixture = source_path("/tests/golden/checkpoint");
   const auto names_both_versions =
-      testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 16"));
+      testing::AllOf(testing::HasSubstr("format version 4"), testing::HasSubstr("reads version 17"));
   EXPECT_THAT(test::error_of([&] { read_state(fixture / "node-0.tacit", [](Archive&) {}); }),
               names_both_versions);
 }

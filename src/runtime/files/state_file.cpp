@@ -15,7 +15,7 @@ namespace {
 
 // A state file starts with a line that holds this prefix and the format version.
 constexpr std::string_view magic = "tacit checkpoint ";
-constexpr std::string_view format_version = "16";
+constexpr std::string_view format_version = "17";
 constexpr std::size_t max_header_bytes = magic.size() + 8;
 
 // The last entry has kind `end` and holds the number of preceding entries.

@@ -63,7 +63,6 @@ class AutoState final : public ScheduleState {
     wants_probe_ = false;
     link_ = link;
     link_.overlaps = link.overlaps && !is_blocking_;
-    probed_s_per_byte_ = link.s_per_byte;
     estimate_ = LinkEstimate(link.s_per_byte);
     step_s_.fill(link.step_s);
     LinkStats on_cpu = link_;
@@ -142,7 +141,10 @@ class AutoState final : public ScheduleState {
       message.bits = std::max(message.bits, useful_bits(period()));
     return message;
   }
-  Reason reason() const override { return {ratio_ > 0 ? "all-reduce time / step time" : "schedule", ratio_}; }
+  Reason reason() const override {
+    const double ratio = forecast_.all_reduce_steps;
+    return {ratio > 0 ? "all-reduce time / step time" : "schedule", ratio};
+  }
 
   void serialize(Archive& base) override {
     PrefixedArchive archive(base, "auto.");
@@ -155,7 +157,9 @@ class AutoState final : public ScheduleState {
     archive.scalar("may_average_gradients", may_average_gradients_);
     archive.scalar("excess_wait", excess_wait_);
     archive.scalar("tolerated_wait", tolerated_wait_);
-    archive.scalar("ratio", ratio_);
+    archive.scalar("forecast.steps", forecast_.steps);
+    archive.scalar("forecast.time", forecast_.time);
+    archive.scalar("forecast.all_reduce_steps", forecast_.all_reduce_steps);
     archive.scalar("elements", link_.elements);
     archive.scalar("latency_s", link_.latency_s);
     archive.scalar("estimated_step_s", link_.step_s);
@@ -182,13 +186,11 @@ class AutoState final : public ScheduleState {
   }
   void adopt(const RoundPlan& plan) {
     plan_ = plan;
-    ratio_ = planner().all_reduce_s(sizeof(float)) / link_.step_s;
     update_forecast();
   }
   void update_forecast() {
-    // Small messages may fit in a traffic shaper's burst, so only the probe shows how fast gradients travel.
     LinkStats saturated = link_;
-    saturated.s_per_byte = std::max(link_.s_per_byte, probed_s_per_byte_);
+    saturated.s_per_byte = estimate_.saturated_s_per_byte();
     forecast_ = {planner().step_ratio(plan_), planner().slowdown(plan_),
                  RoundPlanner(limits_, saturated).all_reduce_s(sizeof(float)) / link_.step_s};
   }
@@ -204,8 +206,6 @@ class AutoState final : public ScheduleState {
   bool may_average_gradients_;
   double tolerated_wait_ = 0, excess_wait_ = 0;  // of synchronous training, in steps
   Forecast forecast_;
-  double probed_s_per_byte_ = 0;  // only for the forecast
-  double ratio_ = 0;              // the reason for the plan
   LinkStats link_;
   History step_s_, codec_s_;
   LinkEstimate estimate_;

@@ -24,7 +24,11 @@ void History::serialize(Archive& archive, std::string_view name) {
 // A probe is short and may underestimate the rate, so the first search takes large steps. It skips the first
 // rounds, whose messages are too small to time.
 LinkEstimate::LinkEstimate(double probed_s_per_byte)
-    : s_per_byte_(probed_s_per_byte), steps_(small_steps + 1), rounds_(1 - report_lag), may_double_(true) {
+    : probed_s_per_byte_(probed_s_per_byte),
+      s_per_byte_(probed_s_per_byte),
+      steps_(small_steps + 1),
+      rounds_(1 - report_lag),
+      may_double_(true) {
   measured_.fill(probed_s_per_byte);
 }
 
@@ -80,6 +84,7 @@ void LinkEstimate::step_towards(double s_per_byte) {
 
 void LinkEstimate::serialize(Archive& archive) {
   measured_.serialize(archive, "s_per_byte");
+  archive.scalar("probed_s_per_byte", probed_s_per_byte_);
   archive.scalar("estimated_s_per_byte", s_per_byte_);
   archive.scalar("search_steps", steps_);
   archive.scalar("search_rounds", rounds_);

@@ -43,6 +43,9 @@ class LinkEstimate {
   explicit LinkEstimate(double probed_s_per_byte);
 
   [[nodiscard]] double s_per_byte() const { return s_per_byte_; }
+  // Returns the time per byte of a transfer as large as the gradients. Small messages may fit in a traffic
+  // shaper's burst, so they never prove that such a transfer is faster than the probe.
+  [[nodiscard]] double saturated_s_per_byte() const { return std::max(s_per_byte_, probed_s_per_byte_); }
   // Adds one round's time per byte. Returns true if the estimate has fallen.
   bool observe(double s_per_byte);
   void serialize(Archive& archive);
@@ -54,6 +57,7 @@ class LinkEstimate {
   void step_towards(double s_per_byte);
 
   History measured_;
+  double probed_s_per_byte_ = 0;
   double s_per_byte_ = 0;
   long steps_ = 0;           // of the current search
   long rounds_ = 0;          // since the last step or slowdown

@@ -13,7 +13,7 @@
 
 namespace tacit::tcp {
 
-inline constexpr std::uint32_t protocol_version = 39;
+inline constexpr std::uint32_t protocol_version = 40;
 inline constexpr std::size_t preamble_bytes = 16;  // the same in all versions, to detect a mismatch
 inline constexpr std::size_t hello_bytes = 136;
 inline constexpr std::size_t response_bytes = 168;

@@ -49,7 +49,7 @@
 extern "C" {
 #endif
 
-#define TACIT_ABI 23
+#define TACIT_ABI 24
 
 typedef struct tacit_session tacit_session;
 

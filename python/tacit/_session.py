@@ -360,6 +360,11 @@ class Session:
     def _set_timeout(self, seconds: float) -> None:
         check(library.tacit_set_timeout(self._handle, seconds))
 
+    def _length_ratio(self) -> float:
+        ratio = ctypes.c_double()
+        check(library.tacit_length_ratio(self._handle, ctypes.byref(ratio)))
+        return ratio.value
+
     def _forget_checksums(self) -> None:
         check(library.tacit_forget_checksums(self._handle))
 

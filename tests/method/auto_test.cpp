@@ -586,24 +586,24 @@ TEST(UpdateScale, RestoresTheLengthOfIndependentUpdatesOnlyForAdaptiveOptimizers
   adam.observe({1, 1, 0.25}, 1);
   coherent.observe({1, 1, 1}, 1);
   sgd.observe({1, 1, 0.25}, 1);
-  EXPECT_EQ(adam.factor(1, 4, 4), 2);
-  EXPECT_EQ(coherent.factor(1, 4, 4), 1);
-  EXPECT_EQ(sgd.factor(1, 4, 4), 1);
+  EXPECT_EQ(adam.factor(adam.length_ratio(1, 4, 4)), 2);
+  EXPECT_EQ(coherent.factor(coherent.length_ratio(1, 4, 4)), 1);
+  EXPECT_EQ(sgd.factor(sgd.length_ratio(1, 4, 4)), 1);
 }
 
 TEST(UpdateScale, LengthensPersistentUpdatesUpToIndependentOnes) {
   UpdateScale scale(true);
   scale.observe({1, 1.25, 1}, 1);
-  EXPECT_EQ(scale.factor(0, 4, 4), scale.factor(1, 4, 4));
-  EXPECT_EQ(scale.factor(5, 4, 4), 1.5);
-  EXPECT_EQ(scale.factor(100, 4, 4), 2);
+  EXPECT_EQ(scale.length_ratio(0, 4, 4), scale.length_ratio(1, 4, 4));
+  EXPECT_EQ(scale.length_ratio(5, 4, 4), 1.5);
+  EXPECT_EQ(scale.length_ratio(100, 4, 4), 2);
 }
 
 TEST(UpdateScale, LengthensAWeightedMeanOnlyAsFarAsItIsShort) {
   UpdateScale scale(true);
   scale.observe({1, 1, 0.25}, 1);
-  EXPECT_EQ(scale.factor(1, 4, 2.25), 1.5);
-  EXPECT_EQ(scale.factor(1, 4, 1), 1) << "one node has all the weight";
+  EXPECT_EQ(scale.length_ratio(1, 4, 2.25), 1.5);
+  EXPECT_EQ(scale.length_ratio(1, 4, 1), 1) << "one node has all the weight";
 }
 
 TEST(UpdateScale, EstimatesTheCorrelationOfTwoNodes) {
@@ -621,9 +621,9 @@ TEST(UpdateScale, BacksOffOnlyAfterTheFirstRounds) {
   long round = 0;
   for (const double energy : {1e-6, 1e-3, 1.0, 1.0, 1.0})
     EXPECT_FALSE(scale.observe({energy, 1, 1}, ++round));
-  EXPECT_EQ(scale.factor(1, 4, 4), 1);
+  EXPECT_EQ(scale.factor(scale.length_ratio(1, 4, 4)), 1);
   EXPECT_TRUE(scale.observe({20, 1, 1}, ++round));
-  EXPECT_EQ(scale.factor(1, 4, 4), 0.5);
+  EXPECT_EQ(scale.factor(scale.length_ratio(1, 4, 4)), 0.5);
 }
 
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.

@@ -1,5 +1,6 @@
-"""Tests that `auto` restores the length of updates if the optimizer normalizes gradients."""
+"""Tests that `auto` restores the length of updates if the script normalizes or clips gradients."""
 
+import contextlib
 import random
 import types
 
@@ -143,6 +144,93 @@ def test_lars_moves_as_far_as_with_averaged_gradients():
         for method in (sparse, "parallel")
     )
     assert actual == pytest.approx(expected, rel=0.2)  # unscaled updates fall short by over 40%
+
+
+class LayerLimit:
+    """Stands for LARC, which limits a gradient to a fraction of its tensor's norm."""
+
+    def __init__(self, optimizer, trust_coefficient):
+        self.optim = optimizer
+        self.trust_coefficient = trust_coefficient
+
+    def step(self):
+        for weights in self.optim.param_groups[0]["params"]:
+            limit = self.trust_coefficient * weights.detach().norm()
+            weights.grad *= (limit / weights.grad.norm()).clamp(max=1)
+        self.optim.step()
+
+
+def drift_with_clipping(kind, noise):
+    """Like `drift_with_lars`, with SGD and a limit that every step reaches."""
+    torch.manual_seed(dist.get_rank())
+    module = torch.nn.Linear(4096, 1, bias=False)
+    torch.nn.init.ones_(module.weight)
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    stepper = LayerLimit(optimizer, 0.02) if kind == "larc" else optimizer
+    utils = torch.nn.utils
+    for _ in range(100):
+        optimizer.zero_grad()
+        with model.no_sync() if kind == "before the all-reduce" else contextlib.nullcontext():
+            model(0.1 + noise * torch.randn(4096)).backward()
+        match kind:
+            case "norm":
+                utils.clip_grad_norm_(model.parameters(), max_norm=1)
+            case "given norm":
+                utils.clip_grads_with_norm_(module.weight, 1, module.weight.grad.norm())
+            case "value":
+                utils.clip_grad_value_(model.parameters(), 0.02)
+            case "before the all-reduce":
+                utils.clip_grad_norm_(model.parameters(), 1)
+                model(torch.zeros(4096)).backward()
+        stepper.step()
+    assert kind != "larc" or stepper.trust_coefficient == 0.02
+    return 1 - module.weight.mean().item()
+
+
+@pytest.mark.parametrize(
+    ("kind", "noise", "machines"),
+    [
+        ("norm", 1, [1, 1, 1]),
+        ("norm", 1, [2, 2]),
+        ("norm", 0.01, [1, 1, 1]),  # the sites' gradients are hardly longer than their mean
+        ("given norm", 1, [1, 1, 1]),
+        ("value", 1, [1, 1, 1]),
+        ("larc", 1, [1, 1, 1]),
+        ("before the all-reduce", 1, [1, 1, 1]),
+    ],
+)
+def test_clipped_sgd_moves_as_far_as_with_averaged_gradients(kind, noise, machines):
+    actual, expected = (
+        launch.results_of(
+            launch.attempt(drift_with_clipping, machines, flags, kind=kind, noise=noise)
+        )[0]
+        for flags in (launch.sparse(), {"method": "parallel"})
+    )
+    assert actual == pytest.approx(expected, rel=0.15)  # a wrong limit is off by about 30% or more
+
+
+def clipped_norms_with_adam():
+    model = DistributedDataParallel(torch.nn.Linear(4096, 1))
+    optimizer = torch.optim.Adam(model.parameters())
+    parameters = list(model.parameters())
+    clip = torch.compile(
+        lambda: torch.nn.utils.clip_grad_norm_(parameters, 1), backend="eager", fullgraph=True
+    )
+    torch.manual_seed(dist.get_rank())
+    norms = []
+    for _ in range(10):
+        optimizer.zero_grad()
+        model(torch.randn(4096)).backward()
+        clip()
+        norms.append(torch.nn.utils.get_total_norm([p.grad for p in parameters]).item())
+        optimizer.step()
+    return norms
+
+
+def test_clipping_with_adam_keeps_its_limit_and_can_be_compiled():
+    for norms in launch.run(clipped_norms_with_adam, flags=launch.sparse()):
+        assert norms == pytest.approx(10 * [1], rel=1e-4)
 
 
 class CollectiveLars(Lars):

@@ -10,7 +10,7 @@ import threading
 
 from .._errors import ConfigError, Error, PeerLostError, TimeoutError
 
-ABI = 23
+ABI = 24
 FLOAT32, FLOAT64, FLOAT16, BFLOAT16 = range(4)
 
 
@@ -171,6 +171,7 @@ def _load() -> ctypes.CDLL:
         "reserve_link": (real,),
         "set_timeout": (real,),
         "set_lr": (real,),
+        "length_ratio": (pointer,),
         "set_weight_decay": (pointer, size),
         "method_flags": (),
         "show_own": (pointer,),

@@ -416,6 +416,13 @@ int tacit_reserve_link(tacit_session* session, double fraction) {
   return with_loop(session, [&](ExternalLoop& loop) { loop.reserve_link(fraction); });
 }
 
+int tacit_length_ratio(tacit_session* session, double* ratio) {
+  return with_loop(session, [&](ExternalLoop& loop) {
+    const tacit::Node* node = loop.run().node();
+    *ratio = node != nullptr ? node->length_ratio() : 1;
+  });
+}
+
 int tacit_forget_checksums(tacit_session* session) {
   return with_loop(session, [](ExternalLoop& loop) {
     if (auto& divergence = loop.run().connect().divergence) divergence->forget();

@@ -13,6 +13,11 @@ void LookaheadRound::begin_message() {
   if (!std::exchange(has_begun_, true)) all_reduce_.begin(node_.rounds.message.bits, node_.rounds.slicing());
 }
 
+double LookaheadRound::length_ratio() const {
+  return scalars_.scale().length_ratio(samples_.persistence(), node_.engine.size(),
+                                       all_reduce_.effective_nodes());
+}
+
 // `lead` extrapolates the update, to make up for the time that an element waits in the residual. It is zero
 // for dense messages, in which no element waits.
 //
@@ -30,11 +35,10 @@ LookaheadRound::Coefficients LookaheadRound::planned_coefficients() const {
                                                      : std::max(1L, node_.schedule.period()));
   const double mean_wait = static_cast<double>(all_reduce_.next_format().group_size - 1) / 2;
   const double max_lead = std::min(mean_wait, max_lead_steps) / steps;
-  Coefficients coefficients{
-      .factor = scale.factor(samples_.persistence(), nodes, all_reduce_.effective_nodes()),
-      .decay = static_cast<float>(node_.method.global_codec->error_decay),
-      .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
-      .lookahead = 0};
+  Coefficients coefficients{.factor = scale.factor(length_ratio()),
+                            .decay = static_cast<float>(node_.method.global_codec->error_decay),
+                            .lead = static_cast<float>(std::min(samples_.committed_updates(), max_lead)),
+                            .lookahead = 0};
   if (!is_delayed_) return coefficients;
 
   const double steadiness = std::clamp((samples_.persistence() - 1) / (steady_persistence - 1), 0.0, 1.0);

@@ -31,6 +31,8 @@ class LookaheadRound final : public GlobalAverage {
   void roll_back() override;
   // Reports that the model has been replaced with the shared model.
   void clear_drift() const;
+  // See UpdateScale::length_ratio().
+  [[nodiscard]] double length_ratio() const;
 
   void serialize(Archive& archive) override;
   // Serializes the state that outlasts a membership change.

@@ -107,6 +107,7 @@ class Node {
   [[nodiscard]] const PeriodStep& period_change() const { return context_.schedule.change(); }
   [[nodiscard]] long dropped_steps() const { return context_.dropped_steps; }
   [[nodiscard]] long back_offs() const { return context_.back_offs; }
+  [[nodiscard]] double length_ratio() const { return lookahead_ ? lookahead_->length_ratio() : 1; }
   [[nodiscard]] Forecast forecast() { return context_.schedule.state().forecast(); }
   [[nodiscard]] MessagePlan message_plan() { return context_.schedule.state().message_plan(); }
   [[nodiscard]] long period() const { return context_.schedule.period(); }

@@ -16,12 +16,14 @@ double UpdateScale::correlation(int nodes) const {
 
 // Under a steady gradient, momentum averages out most of the noise by which the optimizer has divided, so the
 // updates agree more than the gradients do.
-float UpdateScale::factor(double persistence, int nodes, double effective_nodes) const {
-  if (!restores_length_) return static_cast<float>(gain_);
+double UpdateScale::length_ratio(double persistence, int nodes, double effective_nodes) const {
   constexpr double max_noise_reduction = 19;  // by a momentum of 0.9
   const double of_gradients = 1 + (diversity(nodes) - 1) * std::clamp(persistence, 1.0, max_noise_reduction);
-  return static_cast<float>(gain_ *
-                            std::sqrt(std::min({of_gradients, effective_nodes, static_cast<double>(nodes)})));
+  return std::sqrt(std::min({of_gradients, effective_nodes, static_cast<double>(nodes)}));
+}
+
+float UpdateScale::factor(double length_ratio) const {
+  return static_cast<float>(restores_length_ ? gain_ * length_ratio : gain_);
 }
 
 std::array<double, UpdateScale::projections> UpdateScale::project(std::span<const float> samples, Key key) {

@@ -23,9 +23,11 @@ class UpdateScale {
 
   explicit UpdateScale(bool restores_length) : restores_length_(restores_length) {}
 
-  // Returns the factor. See UpdateSamples for `persistence`. If the nodes have unequal weights, their mean is
-  // only as short as that of `effective_nodes` equal ones.
-  [[nodiscard]] float factor(double persistence, int nodes, double effective_nodes) const;
+  // Returns how many times longer a node's gradient is than the mean of all nodes' gradients. See
+  // UpdateSamples for `persistence`. If the nodes have unequal weights, their mean is only as short as that
+  // of `effective_nodes` equal ones.
+  [[nodiscard]] double length_ratio(double persistence, int nodes, double effective_nodes) const;
+  [[nodiscard]] float factor(double length_ratio) const;
   // Returns the squared ratio of the updates' length to that of their mean, from 1 to `nodes`.
   [[nodiscard]] double diversity(int nodes) const;
   // Returns the correlation of two nodes' updates, from 0 to 1.

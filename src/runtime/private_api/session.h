@@ -33,6 +33,10 @@ int tacit_set_timeout(tacit_session* session, double seconds);
  * gradients have been averaged. Optional. Returns a tacit_status. */
 int tacit_set_lr(tacit_session* session, double lr);
 
+/* Stores how many times longer this rank's gradient is than the mean of all ranks' gradients, as `auto`
+ * estimates it from the updates. That is 1 if the method makes no estimate. Returns a tacit_status. */
+int tacit_length_ratio(tacit_session* session, double* ratio);
+
 /* Reports that the caller has made the ranks' shared models equal, so that the session disregards the
  * checksums that it has computed before. All ranks must call it after the same step. */
 int tacit_forget_checksums(tacit_session* session);

@@ -1,4 +1,4 @@
-"""The points at which tacit intercepts PyTorch; those for sharding are in `_fsdp` and `_zero`.
+"""The points at which tacit intercepts PyTorch. `_fsdp`, `_zero` and `_clipping` have further ones.
 
 PyTorch has a public hook only for optimizer steps, so other functions are wrapped. `_internals`
 lists those that are private.
@@ -57,6 +57,7 @@ def install(training: Training) -> None:
     children.after_import("deepspeed", lambda: _zero.confine(training))
     _save_first_site(training)
     _follow_optimizers(training)
+    training.clipping.install()
     _complete_skipped_steps(training)
     _write_shared_model_before_access(training)
     observe_steps(training)

@@ -34,6 +34,7 @@ from ._checks import (
     check_outside_of_cuda_graph,
     check_weight_copy,
 )
+from ._clipping import ClippingLimits
 from ._diagnostics import Diagnostics
 from ._skips import SkipTracker
 from ._wrapped import ReplicatedModel, ShardedModel, WrappedModel
@@ -75,6 +76,7 @@ class Training:
         spanning_groups: The script's process groups that span sites with its own backend.
         has_begun: Whether the script has called `init_process_group`.
         diagnostics: Prints the status lines and notices, and counts the traffic.
+        clipping: Adapts the script's gradient clipping to the site's own gradients.
     """
 
     current: ClassVar[Training | None] = None
@@ -97,7 +99,7 @@ class Training:
         self._dividing: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         # The optimizers whose `step` method is running.
         self._running: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._syncs: list[OptimizerSync] = []  # `diagnostics` reads this same list
+        self._syncs: list[OptimizerSync] = []  # `diagnostics` and `clipping` read this same list
         self._frozen_steps: dict[int, int] = {}  # when each parameter was last frozen, by its id
         # The syncs that have taken the step with the number `monitor.step`.
         self._stepped: weakref.WeakSet[OptimizerSync] = weakref.WeakSet()
@@ -111,6 +113,7 @@ class Training:
         self._step_begin_s = time.monotonic()
         collectives.count_pending_steps = lambda: len(self._awaiting_step())
         self.diagnostics = Diagnostics(collectives, self._syncs)
+        self.clipping = ClippingLimits(self._syncs)
 
     @property
     def ranks(self) -> SiteRanks:
@@ -270,6 +273,7 @@ class Training:
         syncs = self._syncs_of(optimized_parameters(optimizer))
         reductions = max((sync.reductions for sync in syncs), default=0)
         self.skips.before_step(optimizer, reductions + awaits_closure)
+        self.clipping.before_step(optimizer)
         self._begin_step(optimizer, may_be_overwritten=awaits_closure)
 
     def _begin_step(self, optimizer: Optimizer, may_be_overwritten: bool) -> None:

@@ -12,8 +12,11 @@ uncompiled: Any = torch.compiler.disable
 _replacements: dict[int, Function] = {}  # by the identity of the original, which they keep alive
 
 
-def wraps(owner: object, name: str) -> Callable[[Function], None]:
-    """Replace a function with the decorated one, whose first argument is the original."""
+def wraps(owner: object, name: str, may_be_compiled: bool = False) -> Callable[[Function], None]:
+    """Replace a function with the decorated one, whose first argument is the original.
+
+    Unless it `may_be_compiled`, a call of the replacement ends a graph of `torch.compile`.
+    """
     original = getattr(owner, name)
 
     def replace(replacement: Function) -> None:
@@ -21,7 +24,7 @@ def wraps(owner: object, name: str) -> Callable[[Function], None]:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             return replacement(original, *args, **kwargs)
 
-        _replacements[id(original)] = uncompiled(wrapper)
+        _replacements[id(original)] = wrapper if may_be_compiled else uncompiled(wrapper)
         setattr(owner, name, _replacements[id(original)])
 
     return replace

@@ -62,6 +62,9 @@ class SessionDriver:
         may_average_gradients: Whether the method may still average gradients. If so, the session's
             step begins before the optimizer's. `OptimizerSync` clears this attribute once `auto`
             has ended synchronous training.
+        length_ratio: How many times longer the site's gradient is than the mean of all sites'
+            gradients. It stays 1 if the method makes no estimate, or if the optimizer ignores the
+            length of a gradient.
     """
 
     def __init__(
@@ -95,6 +98,8 @@ class SessionDriver:
         )
         self.session._warn = lambda message: warn(_in_terms_of_sites(message))
         self.may_average_gradients = MethodFlag.GRADIENTS in method
+        self.length_ratio = 1.0
+        self._has_adaptive_optimizer = has_adaptive_optimizer
         self._replica = replica
         self._ranks = ranks
         self._collectives = collectives
@@ -155,7 +160,9 @@ class SessionDriver:
         lookahead = self.lookahead
         is_edited = lookahead is not None and lookahead.edits.commit_pending()
         try:
-            flags = self._run_on_first_rank(lambda: self._end_step(weight_decays))
+            flags, self.length_ratio = self._run_on_first_rank(
+                lambda: (self._end_step(weight_decays), self._estimate_length_ratio())
+            )
         finally:  # after a failure, the script may yet save the weights
             self._stopwatch.start()  # so that the plan charges a pass without a round to its step
             if lookahead:
@@ -239,6 +246,9 @@ class SessionDriver:
             self.session.end_step()
         self._collectives.check()
         return self.session.step_flags
+
+    def _estimate_length_ratio(self) -> float:
+        return 1.0 if self._has_adaptive_optimizer else self.session._length_ratio()
 
     def _on_wait(self) -> None:
         self.model.keep_alive()

@@ -122,6 +122,11 @@ class OptimizerSync:
         """Whether the method may read or replace the gradients before the optimizer's step."""
         return self._driver.may_average_gradients
 
+    @property
+    def length_ratio(self) -> float:
+        """See `SessionDriver.length_ratio`."""
+        return self._driver.length_ratio
+
     def before_forward(self, module: torch.nn.Module) -> None:
         """Write the weights that a forward pass needs to the parameters.
 

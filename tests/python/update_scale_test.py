@@ -160,13 +160,13 @@ class LayerLimit:
         self.optim.step()
 
 
-def drift_with_clipping(kind, noise):
+def drift_with_clipping(kind, noise=1, momentum=0.9):
     """Like `drift_with_lars`, with SGD and a limit that every step reaches."""
     torch.manual_seed(dist.get_rank())
     module = torch.nn.Linear(4096, 1, bias=False)
     torch.nn.init.ones_(module.weight)
     model = DistributedDataParallel(module)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=momentum)
     stepper = LayerLimit(optimizer, 0.02) if kind == "larc" else optimizer
     utils = torch.nn.utils
     for _ in range(100):
@@ -188,26 +188,33 @@ def drift_with_clipping(kind, noise):
     return 1 - module.weight.mean().item()
 
 
-@pytest.mark.parametrize(
-    ("kind", "noise", "machines"),
-    [
-        ("norm", 1, [1, 1, 1]),
-        ("norm", 1, [2, 2]),
-        ("norm", 0.01, [1, 1, 1]),  # the sites' gradients are hardly longer than their mean
-        ("given norm", 1, [1, 1, 1]),
-        ("value", 1, [1, 1, 1]),
-        ("larc", 1, [1, 1, 1]),
-        ("before the all-reduce", 1, [1, 1, 1]),
-    ],
-)
-def test_clipped_sgd_moves_as_far_as_with_averaged_gradients(kind, noise, machines):
+def drift_relative_to_ddp(machines, **arguments):
     actual, expected = (
-        launch.results_of(
-            launch.attempt(drift_with_clipping, machines, flags, kind=kind, noise=noise)
-        )[0]
+        launch.results_of(launch.attempt(drift_with_clipping, machines, flags, **arguments))[0]
         for flags in (launch.sparse(), {"method": "parallel"})
     )
-    assert actual == pytest.approx(expected, rel=0.15)  # a wrong limit is off by about 30% or more
+    return actual / expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "machines"),
+    [
+        ("norm", [1, 1, 1]),
+        ("norm", [2, 2]),
+        ("given norm", [1, 1, 1]),
+        ("value", [1, 1, 1]),
+        ("larc", [1, 1, 1]),
+        ("before the all-reduce", [1, 1, 1]),
+    ],
+)
+def test_clipped_sgd_moves_as_far_as_with_averaged_gradients(kind, machines):
+    # A wrong limit is off by 28% or more.
+    assert drift_relative_to_ddp(machines, kind=kind) == pytest.approx(1, rel=0.15)
+
+
+def test_the_limit_is_not_raised_if_the_sites_gradients_agree():
+    drift = drift_relative_to_ddp([1, 1, 1], kind="norm", noise=0.01, momentum=0)
+    assert drift == pytest.approx(1, rel=0.15)
 
 
 def clipped_norms_with_adam():

@@ -1,6 +1,7 @@
 """Tests that `auto` restores the length of updates if the script normalizes or clips gradients."""
 
 import contextlib
+import pickle
 import random
 import types
 
@@ -175,7 +176,7 @@ def drift_with_clipping(kind, noise=1, momentum=0.9):
             model(0.1 + noise * torch.randn(4096)).backward()
         match kind:
             case "norm":
-                utils.clip_grad_norm_(model.parameters(), max_norm=1)
+                utils.clip_grad_norm_(model.parameters(), max_norm="1e0")  # as YAML reads it
             case "given norm":
                 utils.clip_grads_with_norm_(module.weight, 1, module.weight.grad.norm())
             case "value":
@@ -217,26 +218,34 @@ def test_the_limit_is_not_raised_if_the_sites_gradients_agree():
     assert drift == pytest.approx(1, rel=0.15)
 
 
-def clipped_norms_with_adam():
+def clipped_norms(optimizer_name, is_compiled):
     model = DistributedDataParallel(torch.nn.Linear(4096, 1))
-    optimizer = torch.optim.Adam(model.parameters())
+    optimizer = getattr(torch.optim, optimizer_name)(model.parameters())
     parameters = list(model.parameters())
-    clip = torch.compile(
-        lambda: torch.nn.utils.clip_grad_norm_(parameters, 1), backend="eager", fullgraph=True
-    )
+    utils = torch.nn.utils
+    for function in (utils.clip_grad_norm_, utils.clip_grads_with_norm_, utils.clip_grad_value_):
+        assert pickle.loads(pickle.dumps(function)) is function
+
+    def clip():
+        utils.clip_grad_norm_(parameters, 1)
+
+    if is_compiled:
+        clip = torch.compile(clip, backend="eager", fullgraph=True)
     torch.manual_seed(dist.get_rank())
     norms = []
     for _ in range(10):
         optimizer.zero_grad()
         model(torch.randn(4096)).backward()
         clip()
-        norms.append(torch.nn.utils.get_total_norm([p.grad for p in parameters]).item())
+        norms.append(utils.get_total_norm([p.grad for p in parameters]).item())
         optimizer.step()
     return norms
 
 
-def test_clipping_with_adam_keeps_its_limit_and_can_be_compiled():
-    for norms in launch.run(clipped_norms_with_adam, flags=launch.sparse()):
+@pytest.mark.parametrize(("optimizer_name", "is_compiled"), [("Adam", False), ("SGD", True)])
+def test_adam_and_compiled_clipping_keep_the_limit(optimizer_name, is_compiled):
+    arguments = {"optimizer_name": optimizer_name, "is_compiled": is_compiled}
+    for norms in launch.run(clipped_norms, flags=launch.sparse(), **arguments):
         assert norms == pytest.approx(10 * [1], rel=1e-4)
 
 

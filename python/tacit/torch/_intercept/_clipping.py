@@ -1,4 +1,4 @@
-"""Gives gradient clipping and LARC the effect that they have with DDP.
+"""Gives gradient clipping and LARC about the effect that they have with DDP.
 
 Both limit the length of a gradient. With DDP, they see the mean of all ranks' gradients. A site's
 own gradient has more noise and is longer, so the same limit would shorten it more, which SGD cannot
@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from .._replica._masters import optimized_parameters
 from .._sync._optimizer_sync import OptimizerSync
-from ._wrapping import Function, uncompiled, wraps
+from ._wrapping import Function, wraps
 
 
 class ClippingLimits:
@@ -28,24 +28,20 @@ class ClippingLimits:
 
     def __init__(self, syncs: list[OptimizerSync]) -> None:
         self._syncs = syncs
-        self._is_needed = False  # stays False with Adam, and while the sites average gradients
         self._examined: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._larc_classes: set[type] = set()
 
     def install(self) -> None:
         """Intercept PyTorch's clipping functions."""
-        utils = torch.nn.utils
-        for module in (utils, utils.clip_grad):
-            self._wrap_function(module, "clip_grad_norm_", "max_norm")
-            self._wrap_function(module, "clip_grad_value_", "clip_value")
-        self._wrap_function(utils, "clip_grads_with_norm_", "max_norm")
+        self._wrap_function("clip_grad_norm_", "max_norm")
+        self._wrap_function("clip_grad_value_", "clip_value")
+        self._wrap_function("clip_grads_with_norm_", "max_norm")
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Begin to raise the limits once an optimizer needs that. Call this within its step."""
+        """Intercept the optimizer's LARC wrapper once that is needed. Call this within its step."""
         if optimizer in self._examined or self._factor(optimized_parameters(optimizer)) == 1:
             return
         self._examined.add(optimizer)
-        self._is_needed = True
         larc_class = _find_calling_larc(optimizer)
         if larc_class is not None and larc_class not in self._larc_classes:
             self._larc_classes.add(larc_class)
@@ -65,23 +61,25 @@ class ClippingLimits:
         )
         return max(ratios, default=1)
 
-    def _wrap_function(self, module: object, name: str, limit_name: str) -> None:
-        signature = inspect.signature(getattr(module, name))
+    def _wrap_function(self, name: str, limit_name: str) -> None:
+        utils = torch.nn.utils
+        signature = inspect.signature(getattr(utils, name))
 
-        def clip_with_raised_limit(original: Function, *args: Any, **kwargs: Any) -> Any:
+        @wraps(utils, name, may_be_compiled=True)
+        def _(original: Function, *args: Any, **kwargs: Any) -> Any:
+            # A limit that changes in every step would break the graph, which `fullgraph` forbids.
+            if torch.compiler.is_compiling() or all(sync.length_ratio == 1 for sync in self._syncs):
+                return original(*args, **kwargs)
             arguments = signature.bind(*args, **kwargs).arguments
             given = arguments["parameters"]  # may be a generator
             parameters = [given] if isinstance(given, torch.Tensor) else list(given)
-            limit = arguments[limit_name] * self._factor(parameters)
+            limit = float(arguments[limit_name]) * self._factor(parameters)
             return original(**arguments | {"parameters": parameters, limit_name: limit})
 
-        clip_uncompiled = uncompiled(clip_with_raised_limit)
-
-        @wraps(module, name, may_be_compiled=True)
-        def _(original: Function, *args: Any, **kwargs: Any) -> Any:
-            if self._is_needed:
-                return clip_uncompiled(original, *args, **kwargs)
-            return original(*args, **kwargs)
+        # Scripts may import it from the module that defines it, where `pickle` also looks for it.
+        wrapper = getattr(utils, name)
+        wrapper.__qualname__ = name
+        setattr(utils.clip_grad, name, wrapper)
 
     def _wrap_larc(self, larc_class: type) -> None:
         @wraps(larc_class, "step")

@@ -65,7 +65,7 @@ class UpdateScale:
         usual = self.usual or energy
         self.margin = min(self.margin, abs(energy / (16 * usual) - 1))
         self.rounds += 1
-        if energy > 16 * usual and self.rounds <= 4:
+        if energy > usual and self.rounds <= 4:
             self.gain, self.usual = min(1.01 * self.gain, 1), energy
         elif energy > 16 * usual:
             self.gain, self.usual = max(self.gain / 2, 1 / 16), energy

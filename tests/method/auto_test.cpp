@@ -626,6 +626,15 @@ TEST(UpdateScale, BacksOffOnlyAfterTheFirstRounds) {
   EXPECT_EQ(scale.factor(scale.length_ratio(1, 4, 4)), 0.5);
 }
 
+TEST(UpdateScale, DoesNotBackOffWhileMomentumBuildsUpUnderASteadyGradient) {
+  UpdateScale scale(false);
+  double length = 0;
+  for (long round = 1; round <= 100; ++round) {
+    length = 0.9 * length + 1;
+    EXPECT_FALSE(scale.observe({length * length, 1, 1}, round)) << round;
+  }
+}
+
 // Returns the estimate after the updates of an optimizer with momentum, whose gradients are noise.
 double committed_updates(float momentum, double unsampled_energy = 0) {
   UpdateSamples samples(1'000'000);

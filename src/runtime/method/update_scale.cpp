@@ -54,8 +54,8 @@ std::array<double, 3> UpdateScale::energies(std::span<const double> sums, double
   return {sums[0] / contributors, sums[1] / contributors, of_sum / (contributors * contributors)};
 }
 
-// The first updates may grow in a healthy run: a layer that starts at zero passes no gradient to the layers
-// below it until it has moved, and such layers may be nested.
+// The first updates grow in a healthy run, so the longest of them counts as usual. Momentum builds up, and a
+// layer that starts at zero passes no gradient to the layers below it until it has moved.
 bool UpdateScale::observe(const std::array<double, 3>& energies, long round) {
   constexpr long growing_rounds = 4;
   constexpr double usual_decay = 0.95;
@@ -66,10 +66,10 @@ bool UpdateScale::observe(const std::array<double, 3>& energies, long round) {
   own_energy_ = decay * own_energy_ + own;
   mean_energy_ = decay * mean_energy_ + mean;
 
-  const bool has_jumped = usual_energy_ > 0 && energy > unstable_growth * usual_energy_;
-  const bool is_unstable = has_jumped && round > growing_rounds;
+  const bool is_starting = round <= growing_rounds || usual_energy_ == 0;
+  const bool is_unstable = !is_starting && energy > unstable_growth * usual_energy_;
   gain_ = is_unstable ? std::max(back_off * gain_, min_gain) : std::min(recovery * gain_, 1.0);
-  usual_energy_ = has_jumped || usual_energy_ == 0
+  usual_energy_ = is_unstable || (is_starting && energy > usual_energy_)
                       ? energy
                       : usual_decay * usual_energy_ + (1 - usual_decay) * std::min(energy, 2 * usual_energy_);
   return is_unstable;

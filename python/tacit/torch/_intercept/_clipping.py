@@ -100,7 +100,9 @@ def _find_calling_larc(optimizer: Optimizer) -> type | None:
     """
     frame = inspect.currentframe()
     while frame is not None:
-        caller = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+        code = frame.f_code
+        is_step = code.co_name == "step" and code.co_argcount > 0
+        caller = frame.f_locals.get(code.co_varnames[0]) if is_step else None
         attributes = getattr(caller, "__dict__", {})
         if "trust_coefficient" in attributes and attributes.get("optim") is optimizer:
             return type(caller)

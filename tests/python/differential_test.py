@@ -182,15 +182,15 @@ def test_fixed_scenarios_match_pytorch(machines, period, tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("half", [0, 1])  # on a busy machine, one job with all would time out
+@pytest.mark.parametrize("third", [0, 1, 2])  # on a busy machine, one job with all would time out
 @pytest.mark.parametrize(
     ("machines", "period"),
     [([1, 1], None), ([1, 2], None), ([1, 1, 1], 2), ([1, 2], 4)],
     ids=str,
 )
-def test_generated_scenarios_match_pytorch(machines, period, half, tmp_path):
+def test_generated_scenarios_match_pytorch(machines, period, third, tmp_path):
     choices = random.Random(f"{machines} {period}")
     scenarios = [generate(choices, sum(machines)) for _ in range(50)]
     assert set(FEATURES) - {"compile"} <= {name for s in scenarios for name in s.choices()}
     compiled = dataclasses.replace(FIXED[0], compile="eager")
-    check([compiled, *scenarios[half::2]], machines, period, tmp_path)
+    check([compiled, *scenarios[third::3]], machines, period, tmp_path)
